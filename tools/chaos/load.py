@@ -106,16 +106,29 @@ class LoadClient:
     rng: Random
     meter: Meter
     system: System | None = None
+    number: int = 0
+    """The clients of a run are numbered from 0."""
+
+    @property
+    def is_reader(self) -> bool:
+        """Whether it is the client that only reads at one member of a `System`. Each member needs one: at a member that is
+        cut off, all other clients soon wait for a write, and so never see its old values."""
+        return self.system is not None and 1 <= self.number <= len(self.system.members)
 
     def connect(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
         """Connect to the key/value service: `async with client.connect() as kv`. The options are those of
         `shardkv.connect`."""
         return shardkv.connect(self.addresses, routes=self.routes, **options)
 
-    def connect_system(self, deadline_s: float = 10.0) -> SystemClient:
-        """Connect to the members of your `System`, through clients that it makes. The deadline is for gets."""
+    def connect_system(self, deadline_s: float = 10.0, *, stay: bool = False) -> SystemClient:
+        """Connect to a member of your `System`, through a client that it makes. The clients of a run are spread evenly over
+        the members. After an error a client uses another member for a while, unless `stay` is set. The deadline is for
+        gets."""
         assert self.system is not None, "the run has no --system"
-        return SystemClient(self.system, self.rng, deadline_s)
+        others = list(self.system.members)
+        first = others.pop(self.number % len(others))
+        self.rng.shuffle(others)
+        return SystemClient(self.system, [first] if stay else [first, *others], deadline_s)
 
     @asynccontextmanager
     async def connect_machine(self) -> AsyncIterator[MachineClient]:
@@ -166,8 +179,8 @@ SHOWN = 20
 """How many wrong keys the findings name at most."""
 
 
-READS, SYSTEM_READS = 0.3, (0.1, 0.5, 1.0)
-"""The share of gets."""
+READS = 0.3
+"""The share of gets, for a client that also writes."""
 
 
 @dataclass(frozen=True)
@@ -248,24 +261,22 @@ class KvWorkload(JudgedWorkload):
         """See `Workload`."""
         shape = self.shape
         seen: Versions = {}
-        # Whoever waits for a write sees nothing. So with somebody's system, some clients only read.
-        reads = client.rng.choice(SYSTEM_READS) if client.system is not None else READS
         async with self._connect(client, shape.deadline_s) as kv:
             while True:
                 key = await self._think(client, shape.keys)
-                await self._operate(client, self._drawn(client, kv, key, seen, reads), seen)
+                await self._operate(client, self._drawn(client, kv, key, seen), seen)
 
     @staticmethod
     def _connect(client: LoadClient, deadline_s: float) -> AbstractAsyncContextManager[Kv]:
         if client.system is not None:
-            return nullcontext(client.connect_system(deadline_s))
+            return nullcontext(client.connect_system(deadline_s, stay=client.is_reader))
         return client.connect(deadline_s=deadline_s)
 
-    def _drawn(self, client: LoadClient, kv: Kv, key: bytes, seen: Versions, reads: float) -> _Asked:
+    def _drawn(self, client: LoadClient, kv: Kv, key: bytes, seen: Versions) -> _Asked:
         what = client.rng.random()
         has_versions = not isinstance(kv, SystemClient)
         version = seen.get(key, 0) if has_versions and client.rng.random() < 0.5 else None
-        if what < reads:
+        if client.is_reader or what < READS:
             return _read(kv, key)
         if isinstance(kv, SystemClient) or what < 0.92:
             self._values += 1
@@ -325,11 +336,13 @@ class ObjectWorkload(JudgedWorkload):
 
     def __init__(self, system: type[System], file: TextIO | None = None) -> None:
         super().__init__(None, file, system.model)
+        self._reads = [name for name in system.operations if system.model is not None and name in system.model.reads]
 
     async def work(self, client: LoadClient) -> None:
         """See `Workload`."""
-        server = client.connect_system()
-        names = list(server.system.operations)
+        only_reads = client.is_reader and bool(self._reads)
+        server = client.connect_system(stay=only_reads)
+        names = self._reads if only_reads else list(server.system.operations)
         while True:
             key = await self._think(client, server.system.objects)
             await self._operate(client, server, key, client.rng.choice(names))
@@ -349,8 +362,7 @@ class ObjectWorkload(JudgedWorkload):
             result = "maybe"
         except Unavailable:
             result = "failed"
-        is_read = self._model is not None and name in self._model.reads
-        now = client.meter.end(client.name, write=not is_read, answered=result == "ok")
+        now = client.meter.end(client.name, write=name not in self._reads, answered=result == "ok")
         # Many clients return nothing from an operation that writes a value.
         self._end(number, now, result, answer=NOT_TOLD if result != "ok" or (values and answer is None) else answer)
 

@@ -101,11 +101,11 @@ class _Run:
     tell: Callable[[str], None]
     bulk: Bulk | None = None
 
-    def client(self, name: str, routes: dict[str, str]) -> LoadClient:
+    def client(self, name: str, routes: dict[str, str], number: int = 0) -> LoadClient:
         system, rng = self.arena.system, Random(f"{self.plan.seed} {name}")
         if not isinstance(system, ShardkvSystem):
-            return LoadClient(name, [], {}, rng, self.meter, system)
-        return LoadClient(name, list(system.cluster.addresses(0).values()), routes, rng, self.meter)
+            return LoadClient(name, [], {}, rng, self.meter, system, number)
+        return LoadClient(name, list(system.cluster.addresses(0).values()), routes, rng, self.meter, None, number)
 
     async def play(self, faults: list[Fault]) -> None:
         """Run the clients and inject faults until the plan is done. Then wait until the cluster has recovered."""
@@ -113,7 +113,7 @@ class _Run:
         routes = await self.arena.proxy.join(CLIENT) if own else {}
         async with trio.open_nursery() as nursery:
             for number in range(self.plan.clients):
-                nursery.start_soon(self._work, self.client(f"c{number}", routes))
+                nursery.start_soon(self._work, self.client(f"c{number}", routes, number))
             if self.plan.bulk_bytes_s:
                 self.bulk = Bulk(self.plan.bulk_bytes_s)
                 nursery.start_soon(self.bulk.work, self.client("bulk", routes))

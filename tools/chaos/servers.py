@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from math import inf
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -26,6 +27,8 @@ READY_S = 60.0
 """How long the members may take until they can be used for the first time."""
 TRY_S = 5.0
 """How long one call of a client may take. Then its outcome is unknown, and another client is connected."""
+AWAY_S = 2.0
+"""How long a client uses another member than its own."""
 PAUSE_S = 0.05
 MISTAKES = (AttributeError, ImportError, NameError, NotImplementedError, TypeError)
 FIRST_KEY = "shardkv-chaos"
@@ -90,7 +93,7 @@ def _caller(members: Sequence[Member], connection: trio.socket.SocketType) -> st
 async def _wait_usable(arena: Arena) -> None:
     """Wait until the members are ready and a client can write and read. A mistake in the user's code is raised at once. Of
     objects with a model nothing is asked: that would be missing in the history."""
-    client = SystemClient(arena.system, arena.rng)
+    client = SystemClient(arena.system, arena.system.members)
     why: Exception | None = None
     with trio.move_on_after(READY_S):
         while True:
@@ -114,11 +117,14 @@ async def _wait_usable(arena: Arena) -> None:
 
 class SystemClient:
     """Gets and puts through the clients of a `System`. The methods are those of `shardkv.Client`, but no key has a
-    version."""
+    version. It connects to the first of `members`, and after each error to the next one. After `AWAY_S` it goes back to the
+    first: otherwise all clients would gather at the member that has not failed for the longest time."""
 
-    def __init__(self, system: System, rng: Random, deadline_s: float = 10.0) -> None:
+    def __init__(self, system: System, members: Sequence[Member], deadline_s: float = 10.0) -> None:
         self.system = system
-        self._rng = rng
+        self._members = members
+        self._tries = 0
+        self._back_at = inf
         self._deadline_s = deadline_s
         self._client: Any = None
 
@@ -158,6 +164,8 @@ class SystemClient:
     async def _call(self, method: str, *args: Any) -> Any:
         """Call the user's client, and keep it for the next call if there is an answer."""
         client, self._client = self._client, None
+        if client is not None and trio.current_time() >= self._back_at:
+            client, self._tries = None, 0
         with trio.fail_after(TRY_S):
             if client is None:
                 client = await self._connect()
@@ -166,7 +174,10 @@ class SystemClient:
         return result
 
     async def _connect(self) -> Any:
+        place = self._tries % len(self._members)
+        self._tries += 1
+        self._back_at = trio.current_time() + AWAY_S if place else inf
         try:
-            return await call(self.system.client, self._rng.choice(self.system.members))
+            return await call(self.system.client, self._members[place])
         except Exception as error:  # tidy: whatever it raises, nothing was written
             raise Unavailable(f"no connection: {error!r}") from error

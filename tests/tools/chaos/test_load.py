@@ -17,7 +17,7 @@ from shardkv.errors import NoKey, VersionMismatch
 from shardkv.tools.chaos.load import KEYS, Bulk, KvShape, KvWorkload, LoadClient, Meter, usual_workload
 from shardkv.tools.chaos.system import Member, ServerProcess, System
 from shardkv.tools.checker.history import read_history
-from shardkv.tools.checker.models import CounterModel
+from shardkv.tools.checker.models import CounterModel, RegisterModel
 
 
 class Liar:
@@ -165,24 +165,77 @@ class Misspelt(Counters):
     operations: ClassVar[Mapping[str, Sequence[int]]] = {"ad": (1,)}
 
 
-def counted(system: type[Counters]) -> list[str]:
+def findings(system: System, clients: int = 3, seconds: float = 5) -> list[str]:
     async def main() -> list[str]:
-        counters, meter, workload = system(), Meter(), usual_workload(system)
-        with trio.move_on_after(5):
+        meter, workload = Meter(), usual_workload(type(system))
+        with trio.move_on_after(seconds):
             async with trio.open_nursery() as nursery:
-                for number in range(3):
-                    client = LoadClient(f"c{number}", (), {}, Random(number), meter, counters)
+                for number in range(clients):
+                    client = LoadClient(f"c{number}", (), {}, Random(number), meter, system, number)
                     nursery.start_soon(workload.work, client)
-        return await workload.judge(LoadClient("judge", (), {}, Random(9), meter, counters))
+        return await workload.judge(LoadClient("judge", (), {}, Random(9), meter, system))
 
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_a_system_with_a_model_is_judged_by_it() -> None:
-    assert counted(Counters) == []
-    assert any("illegal" in line for line in counted(Forgetful))
+    assert findings(Counters()) == []
+    assert any("illegal" in line for line in findings(Forgetful()))
 
 
 def test_a_mistake_in_a_users_client_is_raised_and_not_taken_for_a_lost_answer() -> None:
     with pytest.RaisesGroup(pytest.RaisesExc(AttributeError, match="ad"), flatten_subgroups=True):
-        counted(Misspelt)
+        findings(Misspelt())
+
+
+class Replicas(System):
+    """Members in this process. At first only one of them takes connections. Later it is cut off for a second: its
+    writes wait, and its reads return old values."""
+
+    def __init__(self, size: int, cut_off: int | None) -> None:
+        self.members = [Member(f"member-{number}", Path(), ServerProcess(Path("log"))) for number in range(size)]
+        self.cut_off = None if cut_off is None else self.members[cut_off]
+        self.values: dict[str, Any] = {}
+        self.old_values: dict[str, Any] = {}
+
+    async def client(self, member: Member) -> ReplicaClient:
+        if trio.current_time() < 0.5 and member is not self.cut_off:
+            raise ConnectionRefusedError
+        return ReplicaClient(self, member is self.cut_off)
+
+
+class ReplicaClient:
+    BEGIN, END = 3.0, 4.0
+
+    def __init__(self, system: Replicas, cut_off: bool) -> None:
+        self.system = system
+        self.cut_off = cut_off
+
+    async def is_alone(self) -> bool:
+        await trio.sleep(0.001)
+        return self.cut_off and self.BEGIN <= trio.current_time() < self.END
+
+    async def get(self, key: str) -> Any:
+        return (self.system.old_values if await self.is_alone() else self.system.values).get(key)
+
+    async def put(self, key: str, value: Any) -> None:
+        if await self.is_alone():
+            await trio.sleep_until(self.END)
+        self.system.values[key] = value
+        if trio.current_time() < self.BEGIN:
+            self.system.old_values[key] = value
+
+    read, write = get, put
+
+
+class Registers(Replicas):
+    model = RegisterModel()
+    operations: ClassVar[Mapping[str, Sequence[int]]] = {"write": range(100), "read": ()}
+
+
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("system", [Replicas, Registers])
+def test_old_values_are_seen_at_whichever_member_is_cut_off(system: type[Replicas], size: int) -> None:
+    assert findings(system(size, None), clients=8, seconds=4.5) == []
+    for member in range(size):
+        assert "illegal" in str(findings(system(size, member), clients=8, seconds=4.5)), member

@@ -220,7 +220,10 @@ def test_etcd_passes_and_is_caught_when_clients_read_without_consensus(tmp_path:
         "etcd_system:Etcd", tmp_path / "a", "--cycles", "1", "--faults", "kill-leader,partition-isolate"
     )
     assert code == 0 and found["verdict"] == PASSED, found["findings"]
-    code, found = example("etcd_system:StaleReads", tmp_path / "b", "--minutes", "0.2", "--faults", "partition")
+    # Old values need a follower that is cut off while the others write, and etcd chooses its leader at random. This seed
+    # cuts off each member in turn, for more than a second.
+    words = ["--cycles", "3", "--faults", "partition-minority", "--seed", "2134"]
+    code, found = example("etcd_system:StaleReads", tmp_path / "b", *words)
     assert code == 1 and "illegal" in str(found["findings"])
 
 
