@@ -12,12 +12,7 @@ from typing import Any
 
 import cbor2
 
-from shardkv.group_machine import GroupMachine
-from shardkv.protocol import Install, Method, Put, encode_command, summary_without_source
-from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.types import LogId
-from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from tests.fuzz.targets import TARGETS
+from tests.fuzz.targets import AT, READS, TARGETS, serving_machine
 
 ODD: tuple[Any, ...] = (
     None,
@@ -36,15 +31,6 @@ ODD: tuple[Any, ...] = (
     [[]],
     {1: 2},
 )
-CALLS: dict[Method, list[Any]] = {
-    Method.GET: [b"key"],
-    Method.GET_MANY: [[b"key", b"other"]],
-    Method.SCAN: [0, b"", None, 10, 1000],
-    Method.READ_SHARD: [0, 1, b"", 1000],
-    Method.STATUS: [],
-    Method.TTL: [b"key"],
-    Method.WATCH: [0, b"", False, 0],
-}
 
 
 def changed(value: Any) -> Iterator[Any]:
@@ -77,19 +63,14 @@ def decoded() -> Iterator[str]:
 
 def served() -> Iterator[str]:
     """What a state machine replies to calls and commands, and the hash of its state in the end."""
-    machine = GroupMachine(4)
-    engine = MemoryEngine(MemoryDisk(machine.tables))
+    machine, engine = serving_machine(4)
     with engine.write() as txn:
-        at = AppliedAt(LogId(1, 1), 1000)
-        for shard in range(4):
-            machine.apply(txn, encode_command(Install(shard, 1, summary_without_source(1))), at, None)
-        machine.apply(txn, encode_command(Put(b"key", b"value")), at, 1)
         for example in TARGETS["commands"].examples:
             if example[0] == 0:
                 for other in changed(cbor2.loads(example[1:])):
-                    yield f"apply {other!r:.200}: {machine.apply(txn, cbor2.dumps(other), at, 2).hex()}"
+                    yield f"apply {other!r:.200}: {machine.apply(txn, cbor2.dumps(other), AT, 2).hex()}"
         machine.settle(txn)
-        for method, args in CALLS.items():
+        for method, args in READS.items():
             for other in changed(args):
                 yield f"{method.name} {other!r:.200}: {machine.read(txn, method, other, 5)!r:.200}"
         yield f"state {machine.state_hash(txn).hex()}"

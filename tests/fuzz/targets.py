@@ -7,22 +7,54 @@ A target must read its input or raise the error that its callers expect; anythin
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from shardkv.config import ShardConfig
-from shardkv.protocol import Delete, Freeze, Put, decode_command, decode_entries, decode_reply, encode_command
-from shardkv.raftlog.codec import CodecError, dumps, loads
-from shardkv.raftlog.machine import Operation, decode_operations, encode_operations, operation_of
+from shardkv.group_machine import GroupMachine
+from shardkv.protocol import (
+    AddStep,
+    AppendStep,
+    Check,
+    Code,
+    Command,
+    Delete,
+    DeleteShard,
+    DeleteStep,
+    Expire,
+    ExpireStep,
+    Freeze,
+    GetStep,
+    Install,
+    InstallChunk,
+    Keep,
+    Method,
+    Put,
+    Revoke,
+    SetStep,
+    Transact,
+    decode_command,
+    decode_entries,
+    decode_reply,
+    encode_command,
+    encode_entries,
+    summary_without_source,
+)
+from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, operation_of
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
 from shardkv.raftlog.net import frames
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.redis_commands import SCRIPTS, RedisError, answers, glob, joined, key_commands
+from shardkv.redis_server import COMMAND_BYTES, CommandReader, encode
 from shardkv.router import Routing, decode_routing, encode_routing
-from shardkv.store.engine import StoreError
+from shardkv.store.engine import StoreError, WriteTxn
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp
 from shardkv.tokens import checked_grants
 from shardkv.tools.checker.history import BadHistory, Op, read_history, to_line
@@ -33,6 +65,25 @@ from shardkv.tools.settings import GroupSpec, Manifest, read_manifest, read_sett
 from shardkv.tools.toml_file import SettingsError
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
+AT = AppliedAt(LogId(1, 1), 1000)
+NEXT = b"\xff\xfe"
+"""Stands between two calls for a state machine."""
+READS: dict[Method, list[Any]] = {
+    Method.GET: [b"key"],
+    Method.GET_MANY: [[b"key", b"other"]],
+    Method.SCAN: [0, b"", None, 10, 1000],
+    Method.READ_SHARD: [0, 2, b"", 1000],
+    Method.STATUS: [],
+    Method.TTL: [b"key"],
+    Method.WATCH: [0, b"", False, 0],
+}
+"""The calls that read, each with valid arguments."""
+TRANSACTION = Transact(
+    (Check(b"k", 0),),
+    (SetStep(b"k", b"1", 15), AddStep(b"k", 2), AppendStep(b"k", b"0"), GetStep(b"k")),
+    (ExpireStep(b"k", 5), Transact((Check(b"k", None, b"30"),), (DeleteStep(b"k"),))),
+)
+REDIS_COMMANDS = key_commands(lambda: AT.time_ms) | SCRIPTS
 
 
 class Target(NamedTuple):
@@ -73,6 +124,78 @@ def _commands(data: bytes) -> None:
         lambda body: checked_grants(loads(body)),
     ]
     readers[data[0] % len(readers) if data else 0](data[1:])
+
+
+def serving_machine(shards: int) -> tuple[GroupMachine, MemoryEngine]:
+    """A state machine that serves all shards, and has one key."""
+    machine = GroupMachine(shards)
+    engine = MemoryEngine(MemoryDisk(machine.tables))
+    installs = [Install(shard, 1, summary_without_source(1)) for shard in range(shards)]
+    with engine.write() as txn:
+        for command in (*installs, Put(b"key", b"value")):
+            machine.apply(txn, encode_command(command), AT, None)
+        machine.settle(txn)
+    return machine, engine
+
+
+def _machine(data: bytes) -> None:
+    """Calls for a state machine, 10 ms apart: a byte for the method, then a command or the arguments of a read. The machine
+    must reply to all of them. A command that makes it raise would end all peers of its group, also after each restart."""
+    machine, engine = serving_machine(2)
+    with engine.write() as txn:
+        for number, call in enumerate(filter(None, data.split(NEXT))):
+            at = AppliedAt(LogId(1, 2 + number), AT.time_ms + 10 * number)
+            if call[0] not in READS:
+                machine.apply(txn, call[1:], at, None)
+                machine.settle(txn)
+                continue
+            try:
+                args = array(loads(call[1:]))
+            except CodecError:
+                continue
+            machine.read(txn, call[0], args, at.time_ms)
+        machine.background(txn, 100)
+        machine.state_hash(txn)
+
+
+def _redis(data: bytes) -> None:
+    """What a Redis client sends. The first byte says whether it has proved a token, and in what pieces the rest arrives."""
+    pieces, known = divmod(data[0] if data else 0, 2)
+    commands = _redis_commands(data[1:], pieces + 1, known=bool(known))
+    assert commands == _redis_commands(data[1:], len(data) + 1, known=bool(known)), "the pieces make a difference"
+    machine, engine = serving_machine(1)
+    with engine.write() as txn:
+        for name, *words in filter(None, commands):
+            try:
+                reply = _redis_reply(machine, txn, name, words)
+            except RedisError as error:
+                reply = error
+            encode(reply, 3)
+
+
+def _redis_commands(data: bytes, piece_bytes: int, *, known: bool) -> list[list[bytes]]:
+    """The commands up to the first error of the protocol."""
+    reader, commands = CommandReader(), []
+    if known:
+        reader.limit_bytes = COMMAND_BYTES
+    with suppress(RedisError):
+        for at in range(0, len(data), piece_bytes):
+            reader.feed(data[at : at + piece_bytes])
+            while (words := reader.next()) is not None:
+                commands.append(words)
+    return commands
+
+
+def _redis_reply(machine: GroupMachine, txn: WriteTxn, name: bytes, words: list[bytes]) -> object:
+    """Do a command on keys, or a script. Any other first word is used as a pattern."""
+    entry = REDIS_COMMANDS.get(name)
+    if entry is None:
+        return list(filter(glob(name)[1], words))
+    entry.check(name, words)
+    action = entry.do(*words)
+    command, results = joined(action.steps)
+    code, *fields = loads(machine.apply(txn, encode_command(command), AT, None))
+    return answers([action], results(*fields)) if code == Code.OK else None
 
 
 def _settings(data: bytes) -> None:
@@ -136,7 +259,7 @@ def _frame_examples() -> list[bytes]:
 
 
 def _command_examples() -> list[bytes]:
-    commands = [encode_command(one) for one in (Put(b"k", b"v", 1), Delete(b"k", None), Freeze(0, 1, 2, ("a:1",)))]
+    commands = list(map(encode_command, (Put(b"k", b"v", 1), Delete(b"k"), Freeze(0, 1, 2, ("a:1",)), TRANSACTION)))
     operation = Operation(1, 2, 0, 0, commands[0])
     others = (
         dumps([b"\0k", b"v"]),
@@ -149,9 +272,31 @@ def _command_examples() -> list[bytes]:
     return [*(b"\0" + one for one in commands), *(bytes([number]) + one for number, one in enumerate(others, 1))]
 
 
+def _machine_examples() -> list[bytes]:
+    freeze = Freeze(0, 2, 2, ("a:1",))
+    rows = encode_entries([(b"\0k", bytes(7) + b"\1" + bytes(16)), (b"\1" + bytes(16), b"reply")])
+    stories: list[list[Command]] = [
+        [TRANSACTION, TRANSACTION, Put(b"k", b"v", 0), Delete(b"k")],
+        [TRANSACTION, freeze, Keep(0, 2), Expire()],
+        [TRANSACTION, freeze],
+        [freeze, DeleteShard(0, 2), Install(0, 3, summary_without_source(3)), TRANSACTION, Revoke(0, 3)],
+        [freeze, InstallChunk(0, 3, b"", rows), Install(0, 3, summary_without_source(3))],
+    ]
+    reads = [bytes([method]) + dumps(args) for method, args in READS.items()]
+    return [NEXT.join([*(b"\0" + encode_command(command) for command in story), *reads]) for story in stories]
+
+
+def _redis_examples() -> list[bytes]:
+    lines = [b" ".join([name, b"key", *[b"5"] * (entry.least - 1)]) for name, entry in REDIS_COMMANDS.items()]
+    lines += [b"SET key 'a b' IFEQ value PXAT 5000 GET", b"SET k 1 NX KEEPTTL", b"GETEX key EX 1", b"k[^a-c]?* key"]
+    return [*(b"\7" + line + b"\r\n" for line in lines), *(b"\6" + encode(line.split(), 2) for line in lines[-4:])]
+
+
 TARGETS = {
     "frames": Target(_frames, (CodecError,), _frame_examples()),
     "commands": Target(_commands, (CodecError,), _command_examples()),
+    "machine": Target(_machine, (), _machine_examples()),
+    "redis": Target(_redis, (), _redis_examples()),
     "settings": Target(_settings, (SettingsError,), _settings_examples()),
     "histories": Target(
         _history,

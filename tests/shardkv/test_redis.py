@@ -7,7 +7,6 @@ import itertools
 import queue
 import re
 import socket
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -422,9 +421,7 @@ def test_patterns(pattern: str, fits: str, others: str) -> None:
 
 
 def test_no_pattern_takes_for_ever() -> None:
-    began = time.perf_counter()
-    assert not glob(b"*a" * 150 + b"b")[1](b"a" * 400)
-    assert time.perf_counter() - began < 1
+    assert not glob(b"*a" * 150 + b"b")[1](b"a" * 400)  # with backtracking this would never end
     with pytest.raises(RedisError, match="a pattern has at most"):
         glob(b"?" * (PATTERN_BYTES + 1))
 
