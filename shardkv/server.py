@@ -119,7 +119,7 @@ class GroupServer:
     def _watch(self, request: Request, position: int | None = None, until: float = 0.0) -> None:
         """Answer a WATCH if a key has changed; otherwise let it wait. `position` is where it has waited already, and
         `until` how long it may. Then this peer's own state is enough, because everything in it is committed."""
-        args = request.args if position is None else [*request.args[:3], position]
+        args: list[Any] = request.args if position is None else [*request.args[:3], position]
 
         def answer(found: Any) -> None:
             if type(found) is not list:

@@ -260,8 +260,9 @@ def _times(group: Sequence[PeerTrace]) -> dict[int, int]:
     found: dict[int, int] = {}
     for trace in group:
         for run in trace.runs:
-            if run["from_ms"]:
-                found[run["term"]] = min(run["from_ms"], found.get(run["term"], run["from_ms"]))
+            from_ms: int = run["from_ms"]
+            if from_ms:
+                found[run["term"]] = min(from_ms, found.get(run["term"], from_ms))
     return found
 
 
