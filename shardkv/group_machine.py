@@ -46,6 +46,7 @@ from shardkv.protocol import (
     decode_entries,
     encode_entries,
     error,
+    first_count,
 )
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
@@ -179,9 +180,17 @@ class GroupMachine(VersionedMachine):
                 return [int(Code.OK)]
             case Keep():
                 if action is Action.KEEP:
-                    kept = record._replace(state=State.SERVING, num=command.num, gid=None, addresses=())
-                    self.put_record(txn, shard, kept)
+                    self._keep(txn, shard, record, command.num)
                 return [int(Code.OK)]
+
+    def _keep(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
+        if record.state is State.FROZEN:
+            # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that no
+            # token of a lock comes twice, and its watchers start again.
+            changes = max(record.changes, first_count(num))
+            record = record._replace(changes=changes, removed=changes)
+            self._recent.pop(shard, None)
+        self.put_record(txn, shard, record._replace(state=State.SERVING, num=num, gid=None, addresses=()))
 
     def _stage_anew(self, txn: WriteTxn, shard: int, record: ShardRecord, incarnation: int, num: int) -> ShardRecord:
         if record.state in (State.STAGING, State.FROZEN):

@@ -296,7 +296,11 @@ EMPTY_SUMMARY = Summary(0, 0, bytes(16), 0, bytes(16), 0, 0, 0, 0, 0, b"")
 """The summary of a shard that nobody ever wrote to."""
 
 _TICK_BITS = 40
-"""See `summary_without_source`."""
+
+
+def first_count(num: int) -> int:
+    """A number above all ticks and change numbers that a shard can have reached before configuration `num`."""
+    return 0 if num == 1 else num << _TICK_BITS
 
 
 def summary_without_source(num: int) -> Summary:
@@ -307,7 +311,7 @@ def summary_without_source(num: int) -> Summary:
     instead of applied again. The changes
     start there, too, so that no old version fits a new key. For change 1 there was no earlier time, so all start at 0.
     """
-    count = 0 if num == 1 else num << _TICK_BITS
+    count = first_count(num)
     return EMPTY_SUMMARY._replace(tick=count, horizon=count, changes=count, removed=count)
 
 

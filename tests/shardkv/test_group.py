@@ -124,6 +124,17 @@ def test_what_nobody_was_to_have_is_kept_with_its_sessions_and_not_frozen_again(
     assert box.do(Keep(SHARD, 2)) == [Code.STALE, 3]
 
 
+def test_watches_of_a_kept_shard_start_again_once() -> None:
+    """A watcher may come from a group that was given up, and have seen writes that are lost."""
+    box = group()
+    for command in (Put(HERE[0], b"v"), Freeze(SHARD, 2, 7, ("x:1",)), Keep(SHARD, 2)):
+        assert box.do(command)[0] == Code.OK
+    with box.engine.read() as txn:
+        code, position = box.machine.watch(txn, SHARD, b"", False, 1)
+        assert code == Code.BEHIND
+        assert box.machine.watch(txn, SHARD, b"", False, position) == [Code.OK, position, []]
+
+
 def test_what_was_never_frozen_is_kept_under_the_number_too() -> None:
     """Else a freeze that is late would take the shard away after its change was given up."""
     box = group()

@@ -211,7 +211,12 @@ class Moves(RuleBasedStateMachine):
         num, owner = self.num[shard] + 1, self.owner[shard]
         holds = any(shard_of(key, SHARDS) == shard for key in self.model)
         assert self.order(owner, Freeze(shard, num, 0, ()))[0] == (Code.REFUSED if holds else Code.OK)
-        assert self.order(owner, Keep(shard, num)) == [Code.OK]
+        self.keep(owner, shard, num)
+
+    def keep(self, group: int, shard: int, num: int) -> None:
+        if self.groups[group].state(shard) is State.FROZEN:
+            self.model.changes[shard] = self.model.removed[shard] = num << 40
+        assert self.order(group, Keep(shard, num)) == [Code.OK]
         self.num[shard] = num
 
     @rule(shard=st.integers(0, SHARDS - 1))
@@ -223,8 +228,7 @@ class Moves(RuleBasedStateMachine):
         answer = self.order(1 - move.source, DeleteShard(shard, move.num))
         assert answer == [Code.INSTALLED if move.step == 3 else Code.OK]
         if move.step < 3:
-            assert self.order(move.source, Keep(shard, move.num)) == [Code.OK]
-            self.num[shard] = move.num
+            self.keep(move.source, shard, move.num)
             del self.moves[shard]
 
     @rule(pick=PICK)

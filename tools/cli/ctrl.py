@@ -272,7 +272,7 @@ def cancel(
 
     Shards that have not moved yet stay at their old group. Shards that the new group already serves stay there. If a
     group does not answer, it is not known whether it serves a shard, and the change waits for it. If the group never
-    comes back, --accept-loss ends the change. Writes that only this group had are lost.
+    comes back, --accept-loss ends the change. Writes that only this group had are lost, so stop its peers first.
 
     \b
     Examples: shardkv ctrl cancel
