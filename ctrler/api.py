@@ -11,7 +11,7 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
     STATUS   []                                        [{current next cancelled cleaned left trouble steps waiting}]
     HISTORY  [first, last | null]                      [[[num, config JSON, request, begun ms, in force ms] ...]]
     REPORT   [gid, {peer name: address}]               []       the addresses of a group's peers
-    CANCEL   [request | null, accept loss]             [num]    cancel the running change, or the one of `request`;
+    CANCEL   [request | num, accept loss]              [num]    cancel this change, unless it has ended;
                                                                 `num` is 0 if it had not begun
     REQUEST  [request]                                 [state, num, why]    what became of it (`RequestState`)
     FORGET   [gid]                                     []       the group is gone forever: stop cleaning up there
@@ -83,7 +83,7 @@ class RequestState(StrEnum):
     DONE = "done"
     """Configuration `num` is the result."""
     CANCELLED = "cancelled"
-    """`why` says why."""
+    """It was cancelled or refused. `why` says why."""
     UNKNOWN = "unknown"
     """There is no change for this request. The request may still be on its way."""
 
@@ -186,7 +186,7 @@ class ControllerClient:
 
     Every call has a deadline in seconds; None means for ever. At the deadline it raises `Unavailable`. A change
     raises `Maybe` instead: it may still be carried out. Send it again with the same `request`, or use `request_state`
-    or `cancel`.
+    or `cancel`, which may raise `Maybe`, too.
     """
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:
@@ -211,7 +211,7 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> tuple[Any, ...]:
-        effect = method in CHANGES
+        effect = method in CHANGES or method is Control.CANCEL
         body = await self._group.call(
             method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
         )
@@ -279,9 +279,15 @@ class ControllerClient:
         self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
     ) -> int:
         """Cancel the running change, or the one of `request`, whether it runs or waits. Returns its number, 0 if it
-        had not begun. It has ended when `status` says that no change runs. Raises `Refused` if there is no such
-        change."""
-        num: int = (await self._call(Control.CANCEL, [request, accept_loss], 1, deadline_s))[0]
+        had not begun. It has ended when `status` says that no change runs. A change that has ended already stays as it
+        is. Raises `Refused` if there is no such change."""
+        wanted: bytes | int | None = request
+        if wanted is None:  # name the change, or a repeat of this call could cancel the next one
+            status = await self.status(deadline_s=deadline_s)
+            if status["next"] == status["current"]:
+                raise Refused("no change runs")
+            wanted = status["next"]
+        num: int = (await self._call(Control.CANCEL, [wanted, accept_loss], 1, deadline_s))[0]
         return num
 
     async def request_state(
@@ -305,7 +311,16 @@ class ControllerClient:
 
     async def withdraw(self, name: str, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Let the cluster refuse a token from now on. Raises `Refused` if there is none with this name."""
-        await self._call(Control.WITHDRAW, [name], 0, deadline_s)
+
+        async def exists() -> bool:
+            return any(grant.name == name for grant in await self.tokens(deadline_s=deadline_s))
+
+        existed = await exists()
+        try:
+            await self._call(Control.WITHDRAW, [name], 0, deadline_s)
+        except Refused:
+            if not existed or await exists():  # otherwise the first reply was lost, and the repeat found nothing
+                raise
 
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
         """What the running change waits for. The keys are those of STATUS."""

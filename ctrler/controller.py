@@ -93,6 +93,10 @@ DELETE_S = 1.0
 GroupOf = Callable[[int, tuple[str, ...]], ShardGroup]
 
 
+class NotRunning(Refused):
+    """The change that was to be cancelled does not run."""
+
+
 class Status(NamedTuple):
     """How far the controllers are: the current configuration, the next one while a change runs, the steps that its
     shards are at, and what is wrong. `left` counts the shards that are still to be cleaned up, by group."""
@@ -137,6 +141,13 @@ def _num_of(outcome: ChangeOutcome) -> int:
     if outcome.cancelled:
         raise Refused(outcome.cancelled)
     return outcome.num
+
+
+def _made(make: Callable[[ShardConfig], ShardConfig | None], current: ShardConfig) -> ShardConfig | None:
+    try:
+        return make(current)
+    except ValueError as error:
+        raise Refused(str(error)) from error
 
 
 def server_names(gid: int, count: int) -> tuple[str, ...]:
@@ -294,8 +305,8 @@ class Controller:
         new_groups: Mapping[int, Sequence[str]] = MappingProxyType({}),
     ) -> int:
         """Post the change that `make` returns for the current configuration, and carry it out. If another controller
-        was faster, try again with the new configuration. `come` has the addresses of new groups. (Later their peers
-        report the addresses themselves.)"""
+        was faster, try again with the new configuration. `new_groups` has the addresses of new groups. (Later their
+        peers report the addresses themselves.)"""
         while True:
             state = await self.init_controller()
             if state.running is not None:
@@ -304,17 +315,18 @@ class Controller:
             if done is not None:
                 return _num_of(done)
             try:
-                new = make(state.current)
-            except ValueError as error:
-                raise Refused(str(error)) from error
-            if new is None:
-                return state.current.num
-            if not new.groups:
-                await self._require_empty(state.current)
-            for gid, addresses in sorted(new_groups.items()):
-                names = server_names(gid, len(addresses))
-                await self.report(gid, dict(zip(names, addresses, strict=True)), newest=False)
-            posted = await self._post(state, new, request)
+                new = _made(make, state.current)
+                if new is None:
+                    return state.current.num
+                if not new.groups:
+                    await self._require_empty(state.current)
+                for gid, addresses in sorted(new_groups.items()):
+                    names = server_names(gid, len(addresses))
+                    await self.report(gid, dict(zip(names, addresses, strict=True)), newest=False)
+                posted = await self._post(state, new, request)
+            except Refused as error:
+                await self.refuse(request, str(error))  # or a late repeat could succeed, after the caller was told no
+                raise
             if posted is not None:
                 try:
                     return _num_of(await self._finish(posted))
@@ -384,13 +396,13 @@ class Controller:
 
     async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
         """Cancel the running change, or only if its number is `num`. Returns its number. The controller that carries
-        it out then ends it; `shardkv.ctrler.moves` says where each shard stays. Raises `Refused` if no such change
+        it out then ends it; `shardkv.ctrler.moves` says where each shard stays. Raises `NotRunning` if no such change
         runs."""
         while True:
             state = await self.read_state()
             change = state.running
             if change is None or num not in (None, change.config.num):
-                raise Refused("no change runs" if num is None else f"change {num} does not run")
+                raise NotRunning("no change runs" if num is None else f"change {num} does not run")
             if change.cancelled >= wanted:
                 break
             try:

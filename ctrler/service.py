@@ -1,8 +1,8 @@
 """The controller as a service of group 0, and the process of a controller peer.
 
 Each peer of group 0 has a `ControllerService`. The one that leads answers requests. It first finishes the change that
-its predecessor left, if there is one. Then it carries out the queued changes one after another, and cleans up in
-between.
+its predecessor left, if there is one. Then it carries out the queued changes one after another, and cleans up
+between them and while they wait.
 
 **The rule**: a controller can stop anywhere. If it loses leadership during a change, it drops the work and replies
 MAYBE, which means "ask again". The next leader continues from the store. The request id of a change makes it safe to
@@ -12,6 +12,7 @@ ask again.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from random import SystemRandom
 from typing import Any
@@ -43,7 +44,7 @@ from shardkv.ctrler.config_store import (
     unpack_config,
     unpack_grants,
 )
-from shardkv.ctrler.controller import Controller, GroupOf
+from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
 from shardkv.ctrler.moves import UnexpectedReply
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.group_caller import ATTEMPT_MAX_S, GroupCaller
@@ -236,7 +237,7 @@ class ControllerService:
         elif (known := next((w for w in self._known() if w.same(request)), None)) is not None:
             known.add(request)
         elif len(self._queue) >= QUEUE_MAX:
-            request.reply(error(Code.REFUSED, "too many changes wait"))
+            request.reply(error(Code.MAYBE, "too many changes wait; ask again"))  # a repeat may find room
         else:
             self._queue.append(QueuedChange(request))
             self._wake.set()
@@ -299,17 +300,29 @@ class ControllerService:
         return next((waiting for waiting in self._queue if waiting.requests[0].args[0] == wanted), None)
 
     async def _cancel(self, wanted: Any, accept_loss: bool) -> int:
-        how = Cancel.ACCEPT_LOSS if accept_loss else Cancel.YES
-        if wanted is None:
-            return await self.controller.cancel(how)
-        if (waiting := self._waits(checked_request(wanted))) is not None:
+        """Cancel the change with this number, or of this request. A repeat has the same answer, and no further effect."""
+        state = await self.controller.read_state()
+        if type(wanted) is int:
+            num = checked_int(wanted, 1, state.current.num + (state.running is not None), "the number of a change")
+        elif state.running is not None and state.running.request == wanted:
+            # The store decides, not the queue: the repeats of a change that an earlier leader began wait there, too.
+            num = state.running.config.num
+        else:
+            return await self._cancel_request(checked_request(wanted))
+        with suppress(NotRunning):
+            await self.controller.cancel(Cancel.ACCEPT_LOSS if accept_loss else Cancel.YES, num=num)
+        return num
+
+    async def _cancel_request(self, wanted: bytes) -> int:
+        """Cancel a change that does not run."""
+        outcome = await self.controller.outcome_of(wanted)
+        if outcome is not None:
+            return outcome.num
+        if (waiting := self._waits(wanted)) is not None:
             await self._refuse(waiting)
             return 0
-        change = (await self.controller.read_state()).running
-        if change is not None and change.request == wanted:
-            return await self.controller.cancel(how, num=change.config.num)
-        if self._running is not None and self._running.requests[0].args[0] == wanted:
-            raise Maybe("the change is just beginning; ask again")
+        if any(known.requests[0].args[0] == wanted for known in self._known()):
+            raise Maybe("the change is just beginning, or being cancelled; ask again")
         raise Refused("no change of this request waits or runs")
 
     async def _refuse(self, waiting: QueuedChange) -> None:
@@ -411,13 +424,28 @@ class ControllerService:
     async def _finish_running(self) -> int:
         """If a change is unfinished, finish it. Returns the number of the current configuration."""
         told = ""
-        while (reply := await self._guarded(self._init))[0] != Code.OK:
+        while (reply := await self._with_cleanup(self._init))[0] != Code.OK:
             if reply[-1] != told:
                 told = reply[-1]
                 self._on_event({"event": "trouble", "text": f"controller: {told}"})
             await trio.sleep(CLEAN_S / 4)
         num: int = reply[1]
         return num
+
+    async def _with_cleanup(self, work: Callable[[], Any]) -> list[Any]:
+        """As `_guarded`, and clean up after earlier changes meanwhile. A change may wait for hours, and a group that comes
+        back must hear soon which shards it has lost or kept."""
+
+        async def clean() -> None:
+            while True:
+                await trio.sleep(self._pause_s)
+                await self._guarded(partial(self._clean, None))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(clean)
+            reply = await self._guarded(work)
+            nursery.cancel_scope.cancel()
+        return reply
 
     async def _init(self) -> list[Any]:
         return [int(Code.OK), (await self.controller.init_controller()).current.num]
@@ -433,7 +461,7 @@ class ControllerService:
         reply = error(Code.MAYBE, "another controller leads now; ask again")
         self._running = waiting
         try:
-            reply = await self._guarded(partial(self._carry_out, waiting.requests[0]))
+            reply = await self._with_cleanup(partial(self._carry_out, waiting.requests[0]))
         finally:
             self._running = None
             waiting.reply(reply)

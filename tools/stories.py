@@ -270,10 +270,10 @@ def one_bit(folder: Path) -> None:
 
 
 STORIES = {
-    "lost-vote": Accident("a directory is put back from an old copy, and with it a vote", lost_vote, seed=4),
+    "lost-vote": Accident("a directory is put back from an old copy, and with it a vote", lost_vote, seed=39),
     "full-disk": Accident("two of three disks fill up, and are cleared", full_disk),
     "partitioned-leader": Accident(
-        "a leader is cut off from its group, and goes on taking writes", partitioned_leader, seed=4
+        "a leader is cut off from its group, and goes on taking writes", partitioned_leader, seed=5
     ),
     "killed-in-a-move": Accident("the power fails while shards move", killed_in_a_move),
     "flipped-bit": Accident("a bit of a log entry flips on one disk", quiet_evening, one_bit),

@@ -9,7 +9,7 @@ from shardkv.client import make_group_client
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
 from shardkv.ctrler.service import QueuedChange, configuration
-from shardkv.errors import KvError, NoKey, Refused
+from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
@@ -79,8 +79,9 @@ def test_a_change_that_waits_may_be_asked_for_again_while_too_many_wait(monkeypa
             await trio.sleep(1.0)
             nursery.start_soon(join, 3)
             await trio.sleep(3.0)
-            with pytest.raises(Refused, match="too many changes wait"):
-                await client.move(0, 1)
+            with pytest.raises(Maybe):
+                await client.move(0, 1, deadline_s=1.0)
+            assert len((await client.status())["waiting"]) == 1
             cluster.start_group(2)
             cluster.start_group(3)
         assert made == [2, 3]

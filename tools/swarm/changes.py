@@ -3,17 +3,30 @@ move shards, all at once. Some of them crash or are cut off in the middle."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from random import Random
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.controller import Controller
-from shardkv.errors import KvError
+from shardkv.errors import KvError, Refused
 from shardkv.tools.sim.cluster import SimCluster, SimController
 from shardkv.tools.swarm.shape import Shape
+
+CANCELS, CANCEL_WITHIN_S = 0.4, 6.0
+"""This share of the changes is cancelled at a random moment within this time, unless they have ended."""
+
+
+class Answer(NamedTuple):
+    """What the controllers have said about a request: the number of its configuration, or 0 if there will be none."""
+
+    request: bytes
+    num: int
 
 
 class Changes(Protocol):
@@ -60,10 +73,13 @@ class OwnController:
 
 
 class AskedController:
-    """The controller peers, as in production."""
+    """The controller peers, as in production. Some changes are cancelled while their caller waits, and requests that were
+    refused come again later. `answers` gets what the callers were told."""
 
-    def __init__(self, cluster: SimCluster, client: ControllerClient) -> None:
-        self._cluster, self._client = cluster, client
+    def __init__(self, cluster: SimCluster, rng: Random, answers: list[Answer]) -> None:
+        self._cluster, self._rng, self._answers = cluster, rng, answers
+        self._client = cluster.controller_client()
+        self._late: Callable[[], Awaitable[int]] | None = None
 
     async def config(self) -> ShardConfig:
         """See `Changes`."""
@@ -71,15 +87,42 @@ class AskedController:
 
     async def join(self, gid: int) -> None:
         """See `Changes`."""
-        await self._client.join({gid: self._cluster.servers(gid)}, deadline_s=20.0)
+        await self._ask(partial(self._client.join, {gid: self._cluster.servers(gid)}))
 
     async def leave(self, gid: int) -> None:
         """See `Changes`."""
-        await self._client.leave([gid], deadline_s=20.0)
+        await self._ask(partial(self._client.leave, [gid]))
 
     async def move(self, shard: int, gid: int) -> None:
         """See `Changes`."""
-        await self._client.move(shard, gid, deadline_s=20.0)
+        await self._ask(partial(self._client.move, shard, gid))
+
+    async def _ask(self, change: Callable[..., Awaitable[int]]) -> None:
+        request = self._client.request_id()
+        send = partial(change, request=request, deadline_s=20.0)
+        failed: KvError | None = None
+        async with trio.open_nursery() as nursery:
+            if self._rng.random() < CANCELS:
+                nursery.start_soon(self._cancel, request)
+            try:
+                self._answers.append(Answer(request, await send()))
+            except KvError as error:
+                failed = error
+            nursery.cancel_scope.cancel()
+        late, self._late = self._late, None
+        if isinstance(failed, Refused) and not re.match(r"change \d+ was cancelled", str(failed)):
+            self._answers.append(Answer(request, 0))
+            self._late = send
+        if late is not None:
+            with suppress(KvError):
+                await late()
+        if failed is not None:
+            raise failed
+
+    async def _cancel(self, request: bytes) -> None:
+        await trio.sleep(self._rng.uniform(0.0, CANCEL_WITHIN_S))
+        with suppress(KvError):
+            self._answers.append(Answer(request, await self._client.cancel(request)))
 
 
 class Changer:
@@ -91,6 +134,7 @@ class Changer:
         self.shape = shape
         self.rng = rng
         self.done: dict[str, int] = {}
+        self.answers: list[Answer] = []
         self.gone: set[int] = set()
         """Groups that are down for good. No change asks for them."""
         self.controller: SimController | None = None
@@ -108,7 +152,7 @@ class Changer:
 
     def _changes(self) -> Changes:
         if self.shape.service:
-            return AskedController(self.cluster, self.cluster.controller_client())
+            return AskedController(self.cluster, self.rng, self.answers)
         self.controller = self.cluster.controller()
         return OwnController(self.cluster, self.controller.controller)
 

@@ -422,15 +422,21 @@ class Run:
     # --- the verdict ----------------------------------------------------------------------------------------------
 
     async def _check_configurations(self, controller: Controller) -> None:
-        """The history has no gap, each configuration follows from the one before, and the groups serve what the last one
-        says."""
+        """The history has no gap, each configuration follows from the one before, and callers were told the truth about
+        their changes."""
         current, _ = await controller.current()
-        history = [past.config for past in await controller.history(1, current.num)]
+        pasts = await controller.history(1, current.num)
+        history = [past.config for past in pasts]
         require = self._require
         require([c.num for c in history] == list(range(1, current.num + 1)), f"numbers {[c.num for c in history]}")
         require(not history or history[-1] == current, f"the last of the history is not the one in force: {current}")
         for before, after in pairwise(history):
             require(follows(before, after), f"{after} does not follow from {before}")
+        for request, num in (answer for changer in self.changers for answer in changer.answers):
+            made = [past.config.num for past in pasts if past.request == request]
+            require(
+                made == ([num] if num else []), f"request {request.hex()} made {made}, but its caller was told {num}"
+            )
 
     def _require(self, holds: bool, text: str) -> None:
         if self.invariants and not holds:
