@@ -35,6 +35,8 @@ from shardkv.tools.cluster import Layout
 from shardkv.tools.processes import ProcessError
 
 PASSED, VIOLATION, NO_CONVERGENCE = "passed", "violation", "no convergence"
+FIRST_WRITES_S = 1.0
+"""How long the first fault waits for acknowledged writes. A user's workload may not count them."""
 MOVE_EVERY_S = 2.0
 """The mean time between two moves of shards, in seconds."""
 
@@ -122,12 +124,19 @@ class _Run:
             pause_s = PAUSE_S if own else SYSTEM_PAUSE_S
             nemesis = Nemesis(self.arena, faults, self.plan.seed, self.meter.now, self._told, pause_s)
             self.outcome.bands, self.outcome.tally = nemesis.bands, nemesis.tally
+            await self._wait_for_writes()
             await nemesis.run(lambda: self._goes_on(nemesis))
             await trio.sleep(0.5)  # so that the clients can finish something
             nursery.cancel_scope.cancel()
         await self.arena.converge()
         self.outcome.snapshots = sum(own.snapshots.values()) if own else 0
         self._look_for_links()
+
+    async def _wait_for_writes(self) -> None:
+        """A fault before the first write has nothing to lose."""
+        with trio.move_on_after(FIRST_WRITES_S):
+            while self.meter.acknowledged < self.plan.clients:
+                await trio.sleep(0.01)
 
     def _look_for_links(self) -> None:
         """Say so if members could not be cut off from each other, because they do not use the proxy."""

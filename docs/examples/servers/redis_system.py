@@ -7,6 +7,8 @@ A master acknowledges a write before its replica has it. So this loses writes, a
 
 import socket
 
+import trio
+
 from shardkv.testing import System
 
 SERVER = """
@@ -40,13 +42,28 @@ class Redis(System):
             )
         return ["redis-server", config, *(["--sentinel"] if member is sentinel else [])]
 
+    async def start(self, member):
+        """A new sentinel starts last. If it misses the master, it tries a fail-over, and then refuses others for a while."""
+        if member is self.members[2] and not (member.folder / "redis.conf").exists():
+            with trio.move_on_after(30):
+                while not await trio.to_thread.run_sync(self.replicates):
+                    await trio.sleep(0.05)
+        await super().start(member)
+
+    def replicates(self):
+        try:
+            return "state=online" in Connection(self.members[0].port).ask("INFO", "replication")
+        except OSError:
+            return False
+
     def ready(self):
-        """The sentinel knows the replica, and the replica follows the sentinel's master."""
+        """The sentinel reaches the replica, and the replica follows the sentinel's master."""
         master = self.leader(self.members)
         replica = self.members[1 if master is self.members[0] else 0]
         roles = [Connection(member.port).ask("ROLE") for member in (master, replica)]
         known = Connection(self.members[2].port).ask("SENTINEL", "replicas", "notes")
-        return roles[0][0] == "master" and roles[1][0] == "slave" and roles[1][3] == "connected" and len(known) == 1
+        flags = [one[one.index("flags") + 1] for one in known]
+        return roles[0][0] == "master" and roles[1][0] == "slave" and roles[1][3] == "connected" and flags == ["slave"]
 
     def leader(self, members):
         port = self.master_port()
