@@ -1,10 +1,12 @@
 """`python -m tests.fuzz TARGET [SECONDS]` looks for input that reaches new lines of our code, and shows it if the code fails.
 
-Needs the package `atheris`. The targets are in `targets.py`.
+Needs the package `atheris`. The targets are in `targets.py`. A run tries new input each time, unless `FUZZ_SEED` is a
+number above 0.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +28,8 @@ def main() -> None:
             Path(corpus, str(number)).write_bytes(example)
         options = [
             f"-max_total_time={seconds}",
+            f"-seed={os.environ.get('FUZZ_SEED', '0')}",
+            "-reload=0",
             "-max_len=4096",
             "-rss_limit_mb=1024",
             "-timeout=10",

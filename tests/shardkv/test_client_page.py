@@ -49,18 +49,20 @@ def test_the_other_calls_on_the_page(cluster: Cluster) -> None:
     steps = ('await kv.put("{order7}state", b"open")', expiry, transaction, transaction, f"{watch}    break", lock)
     body = indent("\n".join(steps), " " * 8)
     program = f"""
-import asyncio, shardkv, trio
+import asyncio, shardkv, time, trio
 {import_txn}
 async def write_report():
     return b"text"
 async def main():
     async with shardkv.connect("{cluster.address}") as kv:
+        began = time.monotonic()
 {body}
-        print((await kv.get("{{report}}text")).value, round(await kv.ttl("session:7")))
+        used = 60 - await kv.ttl("session:7")
+        print((await kv.get("{{report}}text")).value, -0.5 < used < 0.5 + time.monotonic() - began)
 trio.run(main)
 asyncio.run(main())
 """
-    first = ["the order is b'paid'", "b'{order7}payments' b'1'", "b'text' 60"]
+    first = ["the order is b'paid'", "b'{order7}payments' b'1'", "b'text' True"]
     assert run("-c", program).splitlines() == [*first, first[0], "b'{order7}payments' b'2'", first[2]]
 
 

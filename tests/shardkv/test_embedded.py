@@ -30,10 +30,12 @@ def test_a_folder_has_the_calls_of_a_cluster_and_keeps_everything(tmp_path: Path
 
 def test_keys_expire_locks_exclude_and_watches_tell(tmp_path: Path) -> None:
     with shardkv.open_sync(tmp_path) as kv:
-        kv.put("session", b"ann", ttl=0.3)
+        kv.put("session", b"ann")
         changes = kv.watch("session")
         assert next(changes).value == b"ann"
-        assert next(changes) == shardkv.Change(b"session", None, 0), "the key has expired, and the watch tells it"
+        kv.expire("session", 0.3)
+        gone = next(change for change in changes if change.value != b"ann")
+        assert gone == shardkv.Change(b"session", None, 0), "the key has expired, and the watch tells it"
         assert kv.txn(txn.add("n", 2), when=[txn.check("session", version=0)]).results == [2]
         with kv.lock("job", ttl=30) as lock:
             kv.put("by the holder", b"1", lock=lock)
@@ -206,8 +208,8 @@ async def test_a_closed_folder_says_so(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_ends_a_call_and_the_folder_is_free(tmp_path: Path) -> None:
-    code = "import sys, shardkv\nkv = shardkv.open_sync(sys.argv[1])\nprint(next(kv.watch('k')), flush=True)\n"
-    code += "with kv.lock('l', 9): next(kv.watch('l', after='0:9'))"
+    code = "import sys, shardkv\nkv = shardkv.open_sync(sys.argv[1])\nchanges = kv.watch('k')\n"
+    code += "with kv.lock('l', 9): print(next(changes), flush=True); next(changes)"
     process = subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path)], stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )

@@ -89,11 +89,14 @@ class Bench:
 
     async def strike(self, name: str, point: str, load: Callable[[], Awaitable[None]]) -> None:
         """Kill it there, while it is under load; start it again."""
+        await self.kill_at(name, point, load)
+        await self.cluster.start(name)
+
+    async def kill_at(self, name: str, point: str, load: Callable[[], Awaitable[None]]) -> None:
         with suppress(CallFailed):  # it may come there before its answer has left: that it ends is asserted below
             await failpoints(self.rpc, self.cluster.address(name), [f"{point}=kill"])
         await self.ended(name, load)
         self.hit.add(point)
-        await self.cluster.start(name)
 
     async def ended(self, name: str, load: Callable[[], Awaitable[None]]) -> int | None:
         """Its exit code, once it has ended under load."""
@@ -228,8 +231,9 @@ async def test_a_controller_killed_while_it_cancels_a_change(tmp_path: Path, mon
     async with bench(tmp_path / "c", layout, monkeypatch) as it:
         await it.kv.put("k", b"v", deadline_s=10)
         it.acknowledged["k"] = b"v"
-        await it.strike(name, "move.install.begin", it.changes)
+        await it.kill_at(name, "move.install.begin", it.changes)
         await it.cluster.kill(target)
+        await it.cluster.start(name)
         await it.ctl.cancel(deadline_s=20)
         await it.cluster.kill(name)
         await it.strike_start(name, "move.withdraw.begin")

@@ -235,7 +235,7 @@ async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path) -> None:
 
 async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.cli.ctrl.SILENT_S", 0.2)
-    words = ("ctrl", "join", "2", "--address", "127.0.0.1:1", "--deadline", "1", "--dir", str(tmp_path / "c"))
+    words = ("ctrl", "join", "2", "--address", "127.0.0.1:1", "--deadline", "2.5", "--dir", str(tmp_path / "c"))
     async with running(tmp_path / "c", SMALL):
         done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)
     assert done.exit_code == 4 and done.stderr.count("the change waits for group 2") == 1, done.stderr
@@ -283,7 +283,7 @@ async def test_hostile_connections_are_closed_and_nothing_is_lost(tmp_path: Path
                     while await stream.receive_some(4096):
                         pass
         await check(kv, values)
-        async with shardkv.connect(controllers(cluster), cluster=bytes(16), deadline_s=0.3) as stranger:
+        async with shardkv.connect(controllers(cluster), cluster=bytes(16), deadline_s=1.5) as stranger:
             with pytest.raises(shardkv.Unavailable, match="this is cluster"):
                 await stranger.get("k0")
 

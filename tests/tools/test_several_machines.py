@@ -136,8 +136,9 @@ async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network
             await ControllerClient(rpc, there.manifest.controllers).init({1: there.manifest.groups[1].addresses})
         async with shardkv.connect(there.manifest.controllers, deadline_s=60, token=there.manifest.token.text) as kv:
             await kv.put("k", b"v")
-            await there.until(LOST, health="ok")
             for name in PEERS:
+                while (await there.until(name, health="ok"))["leader"] is None:
+                    await trio.sleep(0.05)
                 code, text = await watched(there.monitored[name], "/metrics")
                 found = {sample.name: sample.value for family in read_metrics(text) for sample in family.samples}
                 assert code == 200 and found["shardkv_healthy"] == 1 and found["shardkv_requests_total"] >= 1

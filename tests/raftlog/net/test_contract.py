@@ -344,11 +344,12 @@ def test_every_message_arrives_equal_with_its_sender_and_receiver(kind: str) -> 
         inbox = Inbox()
         await world.start(1, envelopes=inbox)
         transport = await world.start(0)
-        await inbox.wait_sending(transport, Envelope(0, 1, Heartbeat(1, 0)))
-        inbox.envelopes.clear()
+        probe = Heartbeat(1, 0)
+        await inbox.wait_sending(transport, Envelope(0, 1, probe))  # more copies of it may be on their way
         transport.send([Envelope(0, 1, message) for message in EVERY_MESSAGE])
-        await inbox.wait_count(len(EVERY_MESSAGE))
-        assert sorted(inbox.messages, key=repr) == sorted(EVERY_MESSAGE, key=repr)
+        while len(arrived := [message for message in inbox.messages if message != probe]) < len(EVERY_MESSAGE):
+            await inbox.wait_count(len(inbox.envelopes) + 1)
+        assert sorted(arrived, key=repr) == sorted(EVERY_MESSAGE, key=repr)
         assert {(envelope.sender, envelope.to) for envelope in inbox.envelopes} == {(0, 1)}
 
     play(kind, body)

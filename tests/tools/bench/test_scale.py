@@ -43,7 +43,7 @@ async def test_every_part_of_scale_is_measured(tmp_path: Path) -> None:
 
 @pytest.mark.process
 async def test_an_idle_group_is_measured(tmp_path: Path) -> None:
-    plan = Plan(idle_groups=(1,), idle_s=0.5, idle_rounds=1, settle_s=0.2, parts=("idle",))
+    plan = Plan(idle_groups=(1,), idle_s=2.0, idle_rounds=1, settle_s=0.2, parts=("idle",))
     (found,) = (await run_scale(tmp_path, plan, lambda line: None)).results
     assert found["figures"]["messages_per_s"]["median"] > 0
     assert found["figures"]["memory_mb"]["median"] > 1

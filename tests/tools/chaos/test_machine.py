@@ -25,16 +25,20 @@ def play(folder: Path, seconds: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.process
 @pytest.mark.system
 def test_the_example_passes_and_leaves_its_report(tmp_path: Path) -> None:
     folder = tmp_path / "my-counter"
     shutil.copytree(EXAMPLE, folder)
+    script = folder / "chaos.py"
+    script.write_text(script.read_text().replace("machine=Counter)", "machine=Counter, seed=1)"))
     done = play(folder, "4")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "passed" in done.stdout and "the states of 3 peers compared" in done.stdout
     assert "shardkv chaos" in (folder / "chaos-report" / "report.html").read_text()
 
 
+@pytest.mark.process
 @pytest.mark.system
 def test_a_counter_that_keeps_its_number_in_an_attribute_is_found(tmp_path: Path) -> None:
     """The bug that the guide plants: a restart forgets it."""
@@ -45,7 +49,7 @@ def test_a_counter_that_keeps_its_number_in_an_attribute_is_found(tmp_path: Path
     assert planted != text
     (folder / "counter.py").write_text(planted)
     chaos = (folder / "chaos.py").read_text()
-    short = chaos.replace("machine=Counter)", 'machine=Counter, faults="rolling-restart", cycles=2)')
+    short = chaos.replace("machine=Counter)", 'machine=Counter, faults="rolling-restart", cycles=2, seed=1)')
     (folder / "chaos.py").write_text(short)
     done = play(folder, "3")
     assert done.returncode == 1, done.stdout + done.stderr
