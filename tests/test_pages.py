@@ -109,7 +109,7 @@ NOT_RUN = {
 SHORTER = {
     "long 1000000": "long 1000",
     "shardkv powercut --check": "shardkv powercut --states 40 --check",
-    "--faults kill --minutes 0.1": "--faults kill-one --cycles 3 --seed 1",
+    "--faults kill --minutes 0.1": "--faults kill-one --cycles 3",
     "--seeds 300 ": "--seeds 1 ",
     "--seed 31 ": "--seed 2 ",
     "--keep-exports 5": "--keep-exports 5 --ctrl-peers 1 --groups 1 --replicas 1",

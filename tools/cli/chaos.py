@@ -37,7 +37,7 @@ _CODES = {"passed": 0, "violation": VIOLATION, "no convergence": NO_CONVERGENCE}
 @click.option("--groups", type=click.IntRange(1, 20), default=2, show_default=True, help="Shard groups.")
 @click.option("--replicas", type=click.IntRange(1, 9), default=3, show_default=True, help="Peers of a shard group.")
 @click.option(
-    "--clients", type=click.IntRange(1, 500), default=8, show_default=True, help="Clients that read and write."
+    "--clients", type=click.IntRange(1, 500), default=8, show_default=True, help="How many clients there are."
 )
 @click.option(
     "--bulk",

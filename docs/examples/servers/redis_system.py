@@ -7,23 +7,21 @@ A master acknowledges a write before its replica has it. So this loses writes, a
 
 import socket
 
-import trio
-
 from shardkv.testing import System
 
 SERVER = """
-port {port}
-dir {folder}
+port {member.port}
+dir {member.folder}
 appendonly yes
 repl-diskless-sync-delay 0
 replica-announce-ip 127.0.0.1
-replica-announce-port {proxy_port}
+replica-announce-port {member.proxy_port}
 """
 SENTINEL = """
-port {port}
-dir {folder}
+port {member.port}
+dir {member.folder}
 sentinel monitor notes 127.0.0.1 {first.proxy_port} 1
-sentinel down-after-milliseconds notes 300
+sentinel known-replica notes 127.0.0.1 {second.proxy_port}
 sentinel failover-timeout notes 2000
 """
 
@@ -37,33 +35,23 @@ class Redis(System):
         if not config.exists():  # later Redis itself writes into it who the master is
             text = SENTINEL if member is sentinel else SERVER
             text += f"replicaof 127.0.0.1 {first.proxy_port}\n" if member is second else ""
-            config.write_text(
-                text.format(port=member.port, proxy_port=member.proxy_port, folder=member.folder, first=first)
-            )
+            config.write_text(text.format(member=member, first=first, second=second))
         return ["redis-server", config, *(["--sentinel"] if member is sentinel else [])]
 
-    async def start(self, member):
-        """A new sentinel starts last. If it misses the master, it tries a fail-over, and then refuses others for a while."""
-        if member is self.members[2] and not (member.folder / "redis.conf").exists():
-            with trio.move_on_after(30):
-                while not await trio.to_thread.run_sync(self.replicates):
-                    await trio.sleep(0.05)
-        await super().start(member)
-
-    def replicates(self):
-        try:
-            return "state=online" in Connection(self.members[0].port).ask("INFO", "replication")
-        except OSError:
-            return False
-
     def ready(self):
-        """The sentinel reaches the replica, and the replica follows the sentinel's master."""
+        """The sentinel reaches both servers, and the replica follows the sentinel's master."""
         master = self.leader(self.members)
         replica = self.members[1 if master is self.members[0] else 0]
         roles = [Connection(member.port).ask("ROLE") for member in (master, replica)]
-        known = Connection(self.members[2].port).ask("SENTINEL", "replicas", "notes")
-        flags = [one[one.index("flags") + 1] for one in known]
-        return roles[0][0] == "master" and roles[1][0] == "slave" and roles[1][3] == "connected" and flags == ["slave"]
+        if roles[0][0] != "master" or roles[1][0] != "slave" or roles[1][3] != "connected":
+            return False
+        sentinel = Connection(self.members[2].port)
+        known = [sentinel.ask("SENTINEL", "master", "notes"), *sentinel.ask("SENTINEL", "replicas", "notes")]
+        known = [dict(zip(words[::2], words[1::2], strict=True)) for words in known]
+        if [one["flags"] for one in known if one["runid"]] != ["master", "slave"]:
+            return False
+        # Not earlier: a slow start would cause a fail-over that fails, and then the sentinel tries none for a while.
+        return sentinel.ask("SENTINEL", "set", "notes", "down-after-milliseconds", "300") == "OK"
 
     def leader(self, members):
         port = self.master_port()
