@@ -272,7 +272,7 @@ class ControllerClient:
         except Maybe as late:
             name = known.hex()
             text = f"`shardkv ctrl request {name}` shows what becomes of it, and `ctrl cancel {name}` cancels it"
-            raise Maybe(f"the change did not end in {deadline_s or 0:g} s and continues: {text}") from late
+            raise Maybe(f"the change did not end in {deadline_s or 0:g} s and may continue: {text}") from late
         return num
 
     async def cancel(

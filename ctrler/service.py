@@ -175,6 +175,8 @@ class ControllerService:
         self._cancelled: list[QueuedChange] = []
         """Changes that were cancelled before they began, while this is being recorded."""
         self._wake = trio.Event()
+        self._reported = trio.Event()
+        """A group has reported its addresses while a change runs."""
         self._pause_s = CLEAN_S
         self._tasks: trio.Nursery | None = None
         self._knows_store = False
@@ -293,6 +295,7 @@ class ControllerService:
                 gid, names = array(args, 2)
                 await self.controller.report(checked_gid(gid), checked_names(names))
                 self._pause_s = CLEAN_S  # the group is back, so clean up soon
+                self._reported.set()
                 self._wake.set()
                 return [int(Code.OK)]
 
@@ -438,9 +441,12 @@ class ControllerService:
 
         async def clean() -> None:
             while True:
-                await trio.sleep(self._pause_s)
+                with trio.move_on_after(self._pause_s):
+                    await self._reported.wait()
+                self._reported = trio.Event()
                 await self._guarded(partial(self._clean, None))
 
+        self._reported = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(clean)
             reply = await self._guarded(work)

@@ -28,8 +28,8 @@ ASK_AGAIN_S = WATCH_S + 5.0
 class Change(NamedTuple):
     """The newest state of a key. A removed or missing key has the value None and the version 0.
 
-    If `reset` is true, the other fields are empty: the client has missed changes, because it was away for long. Forget
-    all keys. Their present state follows.
+    If `reset` is true, the other fields are empty: the client may have missed changes, for example because it was away
+    for long. Forget all keys. Their present state follows.
     """
 
     key: bytes

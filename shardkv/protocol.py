@@ -43,7 +43,7 @@ and their fields. The fields of an OK reply depend on the method:
     REVOKE        [21, shard, num]                               []
 
 In PUT and DELETE, version null means any version. A new key has version 1, or a greater one if keys of its shard were
-removed before: an old version never fits a new key.
+removed before, or a move of it was cancelled: an old version never fits a new key.
 
 TRANSACT checks some keys of one shard. If all checks hold, it does the first steps, otherwise the second ones; all of
 them or none. EXPIRE removes keys whose time is over. Only the leader itself proposes it. Steps, with their results:

@@ -6,7 +6,8 @@
     expiry    scope, expires_ms u64, key                            empty; one per row that expires
 
 A missing key has version 0 and no row. A new key has version 1, and each put adds 1. If keys of the shard were removed
-before, a new key begins above the number of the last removal. So no version ever comes back.
+before, a new key begins above the number of the last removal. So no version ever comes back. A move that is cancelled
+after the freeze counts as a removal with a much greater number (`GroupMachine._keep`).
 
 **Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
 this time, and they take it from their log entry. So all peers agree, and reads need no clock. `expire` removes the rows.

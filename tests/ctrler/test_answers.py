@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from shardkv.client import Client
-from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.moves import Mover, ShardGroup
 from shardkv.errors import KvError, Refused
 from shardkv.protocol import Reply
@@ -42,23 +42,22 @@ class Operator:
         other = self.cluster.controller_client()
         await self.begin(partial(other.join, {gid: self.cluster.servers(gid)}, request=request))
 
-    def lose_replies_after_the_first(self) -> None:
-        """For a second. The first call is the one that reads."""
+    def lose_replies(self, method: Control) -> None:
+        """For a second, each time the client calls this method."""
         call = self.client._call
 
         async def heal() -> None:
             await trio.sleep(1)
             self.net.heal()
 
-        async def first(*args: Any) -> Any:
-            del self.client._call
-            found = await call(*args)
-            for peer in self.cluster.store.addresses:
-                self.net.block(peer, "operator")
-            self.nursery.start_soon(heal)
-            return found
+        async def lossy(*args: Any) -> Any:
+            if args[0] is method:
+                for peer in self.cluster.store.addresses:
+                    self.net.block(peer, "operator")
+                self.nursery.start_soon(heal)
+            return await call(*args)
 
-        self.client._call = first  # type: ignore[method-assign, assignment]
+        self.client._call = lossy  # type: ignore[method-assign, assignment]
 
     async def move_to_a_group_that_is_then_cut_off(self, patch: pytest.MonkeyPatch) -> tuple[Client, bytes]:
         """Group 2 installs a shard, and the controllers never hear that. Returns a client, and a key of the shard."""
@@ -108,7 +107,7 @@ def test_the_repeats_of_a_cancel_leave_the_next_change_alone() -> None:
     async def body(operator: Operator) -> None:
         await operator.join_a_stopped_group(3)
         await operator.join_a_stopped_group(4, REQUEST)
-        operator.lose_replies_after_the_first()
+        operator.lose_replies(Control.CANCEL)
         assert await operator.client.cancel(accept_loss=True) == 2
         operator.cluster.start_group(4)
         await trio.sleep(10)
@@ -134,7 +133,7 @@ def test_a_late_repeat_of_a_refused_change_is_refused() -> None:
 def test_a_token_is_withdrawn_without_an_error_if_the_reply_is_lost() -> None:
     async def body(operator: Operator) -> None:
         await operator.client.grant("web", Token(bytes(32)), Role.WRITE)
-        operator.lose_replies_after_the_first()
+        operator.lose_replies(Control.WITHDRAW)
         await operator.client.withdraw("web")
         assert await operator.client.tokens() == ()
         with pytest.raises(Refused, match="there is no token"):
@@ -161,6 +160,22 @@ def test_a_lost_group_that_comes_back_stops_serving_while_another_change_waits(
         await trio.sleep(15)
         await kv.put(key, b"late")
         assert (await cluster.client().get(key)).value == b"late"
+
+    play(body)
+
+
+def test_a_lost_group_that_reports_its_start_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(operator: Operator) -> None:
+        cluster = operator.cluster
+        await operator.move_to_a_group_that_is_then_cut_off(monkeypatch)
+        await operator.client.cancel(accept_loss=True)
+        await trio.sleep(10)
+        await operator.join_a_stopped_group(3)
+        assert (await operator.client.status())["left"]
+        operator.net.heal()
+        await operator.client.report(2, {"server-2-0": cluster.servers(2)[0]})
+        await trio.sleep(0.5)
+        assert not (await operator.client.status())["left"]
 
     play(body)
 

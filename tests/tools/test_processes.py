@@ -20,6 +20,7 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv.config import NSHARDS
+from shardkv.ctrler.api import ControllerClient
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
@@ -31,7 +32,7 @@ from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demo import spread as demo_spread
 from shardkv.tools.inspect.reader import findings
-from shardkv.tools.peer_calls import failpoints
+from shardkv.tools.peer_calls import failpoints, network
 from tests.tools.seen import Seen
 from tests.tools.test_crash import check, clients, controllers, running, spread
 
@@ -239,6 +240,14 @@ async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypa
     async with running(tmp_path / "c", SMALL):
         done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)
     assert done.exit_code == 4 and done.stderr.count("the change waits for group 2") == 1, done.stderr
+
+
+async def test_a_cancel_that_comes_too_late_says_so(tmp_path: Path) -> None:
+    async with running(tmp_path / "c", SMALL) as cluster, network() as rpc:
+        (first,) = await ControllerClient(rpc, list(cluster.addresses(0).values())).history(1, 1)
+        words = ("ctrl", "cancel", first.request.hex(), "--dir", str(tmp_path / "c"))
+        done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)
+    assert done.output == "too late: change 1 was carried out\n"
 
 
 async def test_a_command_finds_the_cluster_by_the_address_of_any_peer(tmp_path: Path) -> None:

@@ -277,10 +277,10 @@ def cancel(
     \b
     Examples: shardkv ctrl cancel
               shardkv ctrl cancel 8f0c5a1de2b34c7796a0e1d2c3b4a596
-    --json: num of the change (0 if it had not begun), over.
+    --json: num of the change (0 if it had not begun), over, too_late (it was carried out).
     """
 
-    async def work(client: ControllerClient) -> tuple[int, dict[str, Any]]:
+    async def work(client: ControllerClient) -> tuple[int, dict[str, Any], bool]:
         import trio
 
         limit = deadline or QUERY_DEADLINE_S
@@ -290,12 +290,18 @@ def cancel(
             while num and found["current"] < num:
                 await trio.sleep(0.1)
                 found = await client.status(deadline_s=limit)
-        return num, found
+        if not num or found["current"] < num:
+            return num, found, False
+        (past,) = await client.history(num, num, deadline_s=limit)
+        state, _, _ = await client.request_state(past.request, deadline_s=limit)
+        return num, found, state == "done"
 
-    num, found = ask_controllers(folder, connect, work)
+    num, found, too_late = ask_controllers(folder, connect, work)
     over = found["current"] >= num
     if as_json:
-        put_out({"num": num, "over": over})
+        put_out({"num": num, "over": over, "too_late": too_late})
+    elif too_late:
+        click.echo(f"too late: change {num} was carried out")
     elif not num:
         click.echo("cancelled before it began")
     elif over:
