@@ -243,7 +243,10 @@ async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypa
 
 
 async def test_a_cancel_that_comes_too_late_says_so(tmp_path: Path) -> None:
-    async with running(tmp_path / "c", SMALL) as cluster, network() as rpc:
+    async with (
+        running(tmp_path / "c", SMALL) as cluster,
+        network(cluster.manifest.cluster, cluster.manifest.token) as rpc,
+    ):
         (first,) = await ControllerClient(rpc, list(cluster.addresses(0).values())).history(1, 1)
         words = ("ctrl", "cancel", first.request.hex(), "--dir", str(tmp_path / "c"))
         done = await trio.to_thread.run_sync(CliRunner().invoke, cli, words)
