@@ -176,6 +176,9 @@ def in_batches(submitted: Sequence[Submitted], limits: NodeLimits) -> Iterator[S
     yield submitted[first:]
 
 
+BACKLOG_ENTRIES = 16
+"""While so many entries wait, a leader looks for repeated operations. A group that keeps up saves that work."""
+
 EARLY_READS = 512
 """The most reads that were made and wait for their heartbeat round. Their results take memory."""
 
@@ -533,9 +536,13 @@ class Node:
             done(NotLeader(self.leader()))
         elif self._stopping:
             done(NotTaken("the peer stops"))
+        elif self.rsm.repeats.join(operation, done):
+            return
         elif len(self._submitted) >= self.limits.queue_operations or self._submitted_bytes >= self.limits.queue_bytes:
             done(NotTaken("busy"))
         else:
+            if len(self.rsm.waiters) >= BACKLOG_ENTRIES and operation.client:
+                done = self.rsm.repeats.expect(operation, done)
             self._submitted.append((operation, done))
             self._submitted_bytes += submitted_size(operation)
             self.wake()

@@ -86,6 +86,41 @@ class Waiter:
     done: Sequence[Callable[[OperationOutcome], Any]]
 
 
+REPEATS_KEPT = 8
+"""The most requests that wait for one operation. If another one comes, the oldest is told that the outcome is unknown."""
+
+
+class Repeats:
+    """Lets the repeats of an operation wait for the copy that is under way, instead of making the log longer. Otherwise
+    a group whose replies come after its clients' time-outs would stay that slow for ever. Only for operations with a
+    session: without one, two equal operations are two writes."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[Operation, list[Callable[[OperationOutcome], Any]]] = {}
+
+    def expect(
+        self, operation: Operation, done: Callable[[OperationOutcome], Any]
+    ) -> Callable[[OperationOutcome], Any]:
+        """The operation is under way from now on. Returns the callback to use instead of `done`."""
+        self._waiting[operation] = [done]
+
+        def tell_all(outcome: OperationOutcome) -> None:
+            for each in self._waiting.pop(operation):
+                each(outcome)
+
+        return tell_all
+
+    def join(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> bool:
+        """Whether the operation is under way. If so, `done` gets its outcome."""
+        waiting = self._waiting.get(operation) if self._waiting else None
+        if waiting is None:
+            return False
+        waiting.append(done)
+        if len(waiting) > REPEATS_KEPT:
+            waiting.pop(0)(Unknown("the operation was sent again since"))
+        return True
+
+
 class Rsm:
     """A peer's state machine, with its tables in state/. All calls come from the event loop's thread."""
 
@@ -95,6 +130,7 @@ class Rsm:
         self.machine = machine
         self.writer = writer
         self.waiters: dict[int, Waiter] = {}
+        self.repeats = Repeats()
         self.flushing: LogId | None = None
         """The position that the flush under way will make durable; None if there is no flush."""
         self.background_due = True

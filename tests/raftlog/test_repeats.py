@@ -1,0 +1,36 @@
+"""A slow group gets no more work because its clients repeat their writes."""
+
+from __future__ import annotations
+
+from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
+from shardkv.raftlog.rsm import REPEATS_KEPT, Repeats
+from shardkv.raftlog.state import RaftConfig
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.disk import DiskConditions
+from shardkv.tools.sim.world import SimWorld, simulate
+
+
+def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
+    """Seed 101190: each repeat was another entry, so the queue never became shorter, and every reply came too late."""
+
+    async def body(world: SimWorld) -> None:
+        cluster = SimCluster(world, shards=2, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
+        await cluster.set_up(cluster.controller().controller)
+        kv = cluster.client(own_controller=True)
+        found = await kv.put_many({f"k{number}": b"v" for number in range(60)}, deadline_s=60)
+        assert list(found.values()) == [1] * 60
+
+    simulate(body, disk=DiskConditions(commit_s=(0.15, 0.2)))
+
+
+def test_each_repeat_gets_one_outcome_and_few_are_kept() -> None:
+    repeats, operation = Repeats(), Operation(7, 1, 1, 0, b"a")
+    told: list[OperationOutcome] = []
+    assert not repeats.join(operation, told.append)
+    done = repeats.expect(operation, told.append)
+    assert not repeats.join(operation._replace(command=b"of another shard"), told.append)
+    assert all(repeats.join(operation, told.append) for _ in range(REPEATS_KEPT))
+    assert [type(outcome) for outcome in told] == [Unknown]
+    done(NotTaken("no space"))
+    assert told[1:] == [NotTaken("no space")] * REPEATS_KEPT
+    assert not repeats.join(operation, told.append)
