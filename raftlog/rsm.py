@@ -88,6 +88,13 @@ class Waiter:
 
 REPEATS_KEPT = 8
 """The most requests that wait for one operation. If another one comes, the oldest is told that the outcome is unknown."""
+REPEATS_BYTES = 8 << 20
+"""The same happens if all repeats together have more bytes than this. Each has its own copy of the command."""
+
+
+def _repeat_key(operation: Operation) -> tuple[str, bytes]:
+    """The numbers are text here, because a client could choose many numbers with the same hash."""
+    return f"{operation.client} {operation.seq} {operation.acked_below} {operation.as_of}", operation.command
 
 
 class Repeats:
@@ -96,28 +103,34 @@ class Repeats:
     session: without one, two equal operations are two writes."""
 
     def __init__(self) -> None:
-        self._waiting: dict[Operation, list[Callable[[OperationOutcome], Any]]] = {}
+        self._waiting: dict[tuple[str, bytes], list[Callable[[OperationOutcome], Any]]] = {}
+        self._bytes = 0
 
     def expect(
         self, operation: Operation, done: Callable[[OperationOutcome], Any]
     ) -> Callable[[OperationOutcome], Any]:
         """The operation is under way from now on. Returns the callback to use instead of `done`."""
-        self._waiting[operation] = [done]
+        key = _repeat_key(operation)
+        self._waiting[key] = [done]
 
         def tell_all(outcome: OperationOutcome) -> None:
-            for each in self._waiting.pop(operation):
+            waiting = self._waiting.pop(key)
+            self._bytes -= (len(waiting) - 1) * len(operation.command)
+            for each in waiting:
                 each(outcome)
 
         return tell_all
 
     def join(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> bool:
         """Whether the operation is under way. If so, `done` gets its outcome."""
-        waiting = self._waiting.get(operation) if self._waiting else None
+        waiting = self._waiting.get(_repeat_key(operation)) if self._waiting else None
         if waiting is None:
             return False
         waiting.append(done)
-        if len(waiting) > REPEATS_KEPT:
+        if len(waiting) > REPEATS_KEPT or self._bytes + len(operation.command) > REPEATS_BYTES:
             waiting.pop(0)(Unknown("the operation was sent again since"))
+        else:
+            self._bytes += len(operation.command)
         return True
 
 

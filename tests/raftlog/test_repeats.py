@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
-from shardkv.raftlog.rsm import REPEATS_KEPT, Repeats
+from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, Repeats
 from shardkv.raftlog.state import RaftConfig
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.disk import DiskConditions
@@ -34,3 +34,14 @@ def test_each_repeat_gets_one_outcome_and_few_are_kept() -> None:
     done(NotTaken("no space"))
     assert told[1:] == [NotTaken("no space")] * REPEATS_KEPT
     assert not repeats.join(operation, told.append)
+
+
+def test_large_repeats_are_limited_by_their_bytes() -> None:
+    repeats = Repeats()
+    for seq in (1, 2):  # the second one has the room that the first one had
+        operation = Operation(7, seq, 1, 0, bytes(REPEATS_BYTES // 2))
+        told: list[OperationOutcome] = []
+        done = repeats.expect(operation, told.append)
+        assert all(repeats.join(operation, told.append) for _ in range(3))
+        done(NotTaken("no space"))
+        assert [type(outcome) for outcome in told] == [Unknown, NotTaken, NotTaken, NotTaken]
