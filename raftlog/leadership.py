@@ -554,13 +554,14 @@ def _short_voters(state: CoreState, leader: Leader) -> int:
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, now: float) -> bool:
     """Whether `peer` may delete its state before it has a new one. A majority must have a state without it, and must
-    have been heard lately. No other peer may be without a state. A new leader waits, because it counts all peers as
-    heard at first."""
+    have been heard lately. No other peer may be without a state, unless it has been silent for `lag_s`: it may never
+    come back. A new leader waits, because it counts all peers as heard at first."""
     if now - leader.since <= state.config.election_max_s:
         return False
     others = [p for other, p in _other_voters(state, leader) if other != peer]
     have = state.membership.is_voter(state.me) + sum(p.may_lead(now - state.config.election_max_s) for p in others)
-    return have >= state.membership.quorum and not any(p.needs_snapshot for p in others)
+    busy = any(p.needs_snapshot and now - p.heard <= state.config.lag_s for p in others)
+    return have >= state.membership.quorum and not busy
 
 
 def _other_voters(state: CoreState, leader: Leader) -> list[tuple[PeerId, Progress]]:

@@ -16,7 +16,7 @@ from shardkv.protocol import EMPTY_SUMMARY, Command, DeleteShard, Freeze, Instal
 from shardkv.raftlog import storage
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.machine import NotLeader, Operation
-from shardkv.raftlog.messages import SnapshotChunk
+from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.node import NodeLimits
@@ -26,6 +26,7 @@ from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.group import SimGroup, server_name
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.raftlog.script_runner import Script
 
 LIMITS = NodeLimits(log_bytes=200_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05, snapshot_patience_s=1.0)
 
@@ -547,3 +548,23 @@ def test_a_peer_that_has_no_room_for_any_state_waits_until_it_has() -> None:
         await behind.caught_up(15.0)
 
     simulate(body, seed=3)
+
+
+def test_a_peer_that_died_without_a_state_does_not_keep_another_from_dropping_its_own() -> None:
+    """Seed 102018."""
+    played = Script()
+    played.run("cluster 5\ntimeout 0\ndeliver all\ntick 0\ndeliver all\nauto off")
+    core = played.core(0)
+    reply, lag_s = HeartbeatReply(core.state.term, core.state.commit), core.state.config.lag_s
+    core.step(Envelope(4, 0, HeartbeatReply(reply.term, reply.match, needs_snapshot=True)), played.now)
+
+    def may_drop(after_s: float, *heard: int) -> bool:
+        for _ in range(round(10 * after_s)):
+            played.now += 0.1
+            for peer in heard:
+                core.step(Envelope(peer, 0, reply), played.now)
+        return core.may_drop_state(3, played.now)
+
+    assert not may_drop(lag_s - 1, 1, 2, 3), "one at a time"
+    assert not may_drop(2, 1, 3), "no majority has a state"
+    assert may_drop(0.1, 1, 2, 3)
