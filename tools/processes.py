@@ -11,6 +11,7 @@ it.)
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import json
 import os
@@ -37,6 +38,7 @@ POLL_S = 0.01
 LOOPBACK = "127.0.0.1"
 # From the kernel's headers: they are not in Python's library.
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _HEADER_BYTES = 4, 20, 1, 16
+_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
 # Below the ports that the system uses for outgoing connections. Otherwise one could take the port of a dead peer.
 PORTS = range(11_000, 32_000)
 PROGRAM = ("-m", "shardkv.tools.serve")
@@ -163,14 +165,14 @@ class PeerProcess:
         if pid is None:
             return False
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = open_process(pid)
         except ProcessLookupError:
             return False
         try:
             # The descriptor always means the same process. If the peer still has its lock, that process is the peer.
             if self.pid() != pid:
                 return False
-            signal.pidfd_send_signal(descriptor, number)
+            _system_call(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
         except ProcessLookupError:
             return False
         finally:
@@ -265,6 +267,19 @@ def serve_command(settings: Path, pid_fd: int | None = None, program: tuple[str,
 
 
 # --- locks, process ids, ports ---------------------------------------------------------------------------------------
+
+
+def open_process(pid: int) -> int:
+    """A file descriptor that always means this process, and is readable when it has ended: pidfd_open(2)."""
+    return _system_call(_SYS_PIDFD_OPEN, pid, 0)
+
+
+def _system_call(number: int, *arguments: int) -> int:
+    """Call the kernel directly. A Python that was built for old systems, like conda's, has no functions for pidfds."""
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, *arguments)))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
 
 
 def take_lock(path: Path) -> int:

@@ -337,3 +337,17 @@ async def test_too_large_a_value_is_refused_at_every_edge(tmp_path: Path) -> Non
         with pytest.raises(shardkv.NoKey):
             await kv.get("other")
         assert len((await kv.router.config()).shards) == NSHARDS
+
+
+def test_a_python_that_was_built_for_old_systems_simulates_and_ends_its_peers() -> None:
+    """conda's Python lacks functions of newer kernels. With it nothing could be simulated, and no peer be ended."""
+    program = """
+import os, signal
+for name in ("pidfd_open", "pidfd_send_signal", "copy_file_range", "getrandom", "memfd_create"):
+    vars(os).pop(name, None), vars(signal).pop(name, None)
+import shardkv.tools.simnet
+from shardkv.tools.cli.main import main
+raise SystemExit(main())
+"""
+    done = subprocess.run([sys.executable, "-c", program, "demo", "--peers", "3"], capture_output=True, timeout=60)
+    assert done.returncode == 0, done.stderr

@@ -18,6 +18,7 @@ import trio
 from shardkv.errors import LockLost
 from shardkv.tools.cli.common import UNREACHABLE, USAGE, fail, json_option, place_options, raw, warn
 from shardkv.tools.cli.data import with_client
+from shardkv.tools.processes import open_process
 
 if TYPE_CHECKING:
     from shardkv.client import Client
@@ -135,7 +136,7 @@ async def _run(command: Sequence[str], environment: dict[str, str], grace_s: flo
                 if alone or number not in BY_KEY:
                     send(number)
 
-        ended = os.pidfd_open(child.pid)
+        ended = open_process(child.pid)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(pass_on)

@@ -209,7 +209,8 @@ def _copying(host: Host, *args: Any, **options: Any) -> NoReturn:
 
 
 stands_for(os.sendfile)(_copying)
-stands_for(os.copy_file_range)(_copying)
+if hasattr(os, "copy_file_range"):  # conda's Python has none
+    stands_for(os.copy_file_range)(_copying)
 
 
 # --- names -----------------------------------------------------------------------------------------------------------

@@ -149,7 +149,8 @@ REPLACED[id(datetime.date)] = (datetime.date, _Date)
 # --- chance --------------------------------------------------------------------------------------------------------------
 
 stands_for(os.urandom)(lambda host, size: host.rng.randbytes(size))
-stands_for(os.getrandom)(lambda host, size, flags=0: host.rng.randbytes(size))
+if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
+    stands_for(os.getrandom)(lambda host, size, flags=0: host.rng.randbytes(size))
 stands_for(uuid.getnode)(lambda host: host.number | 0x0200_0000_0000)
 
 _real_seed = random.Random.seed
