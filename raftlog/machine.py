@@ -212,9 +212,9 @@ class Caller(Protocol):
 class ReplicatedStateMachine(Protocol):
     """What a server uses of its group. All calls come from the event loop's thread."""
 
-    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None:
+    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
         """Propose an operation. `done` is called exactly once, perhaps before `submit` returns. Never blocks. Equal
-        operations with a `client` may be proposed only once, and then have the same outcome."""
+        operations that have a `client` or are `idempotent` may be proposed only once, and then have the same outcome."""
         ...
 
     def when_readable(

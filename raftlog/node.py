@@ -530,7 +530,7 @@ class Node:
         self.core.save_again()
         self._ring()
 
-    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None:
+    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
         """See `ReplicatedStateMachine.submit`."""
         if not self.is_leader():
             done(NotLeader(self.leader()))
@@ -541,7 +541,7 @@ class Node:
         elif len(self._submitted) >= self.limits.queue_operations or self._submitted_bytes >= self.limits.queue_bytes:
             done(NotTaken("busy"))
         else:
-            if len(self.rsm.waiters) >= BACKLOG_ENTRIES and operation.client:
+            if len(self.rsm.waiters) >= BACKLOG_ENTRIES and (operation.client or idempotent):
                 done = self.rsm.repeats.expect(operation, done)
             self._submitted.append((operation, done))
             self._submitted_bytes += submitted_size(operation)

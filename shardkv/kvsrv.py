@@ -113,7 +113,7 @@ class KvServer:
         """Never returns: the role does not change."""
         await trio.sleep_forever()
 
-    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any]) -> None:
+    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
         """See `ReplicatedStateMachine.submit`. `done` is called after the commit."""
         if self._closed:
             done(NotTaken("the server is stopping"))

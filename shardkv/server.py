@@ -40,7 +40,7 @@ ANYWHERE_READS = frozenset((Method.READ_SHARD, Method.STATUS))
 COMMAND_BYTES_MAX = MAX_ENTRY_BYTES - 256
 """The longest command. An entry must have room for it and its numbers."""
 
-_GET, _TTL = Method.GET, Method.TTL  # Python 3.11 takes long to find the member of an enum
+_GET, _TTL, _MOVE = Method.GET, Method.TTL, Method.MOVE  # Python 3.11 takes long to find the member of an enum
 
 Extra = Callable[[Request], None]
 
@@ -169,7 +169,7 @@ class GroupServer:
             REPLY.reach()
             request.reply(self.encode(outcome))
 
-        self.group.submit(operation, reply)
+        self.group.submit(operation, reply, idempotent=request.method == _MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:
         """The reply for the outcome of a write."""

@@ -23,6 +23,16 @@ def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
     simulate(body, disk=DiskConditions(commit_s=(0.15, 0.2)))
 
 
+def test_shards_move_though_the_queue_is_longer_than_any_attempt() -> None:
+    """Seed 103025: the same with the commands of a move, which have no session."""
+
+    async def body(world: SimWorld) -> None:
+        cluster = SimCluster(world, shards=16, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
+        await cluster.set_up(cluster.controller().controller)
+
+    simulate(body, disk=DiskConditions(commit_s=(0.3, 0.4)), limit_s=120)
+
+
 def test_each_repeat_gets_one_outcome_and_few_are_kept() -> None:
     repeats, operation = Repeats(), Operation(7, 1, 1, 0, b"a")
     told: list[OperationOutcome] = []
