@@ -454,10 +454,10 @@ class RaftCore:
             role.progress[peer].probe(role.progress[peer].match + 1)
             role.progress[peer].probe_sent = LOST_PROBE
 
-    def may_drop_state(self, peer: PeerId, now: float) -> bool:
+    def may_drop_state(self, peer: PeerId, at: int, now: float) -> bool:
         """Whether `peer` may delete its state to make room for a snapshot. Only a leader can allow it."""
         role = self.state.role
-        return isinstance(role, Leader) and leadership.may_drop_state(self.state, role, peer, now)
+        return isinstance(role, Leader) and leadership.may_drop_state(self.state, role, peer, at, now)
 
     def drop_state(self) -> bool:
         """See `follower.drop_state`. The node then empties state/."""

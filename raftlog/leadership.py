@@ -552,16 +552,19 @@ def _short_voters(state: CoreState, leader: Leader) -> int:
     return state.no_space + sum(bool(p.no_space) for _, p in _other_voters(state, leader))
 
 
-def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, now: float) -> bool:
-    """Whether `peer` may delete its state before it has a new one. A majority must have a state without it, and must
-    have been heard lately. No other peer may be without a state, unless it has been silent for `lag_s`: it may never
-    come back. A new leader waits, because it counts all peers as heard at first."""
+def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
+    """Whether `peer` may delete its state for a snapshot up to `at`. A majority must have a state without it, and
+    must have been heard lately. A new leader waits, because it counts all peers as heard at first.
+
+    A peer asks only if it lacks the snapshot's last entry, so a majority has committed that entry without it. But a peer
+    without a state may be a part of that majority. While there is one, only those count that have the entry."""
     if now - leader.since <= state.config.election_max_s:
         return False
     others = [p for other, p in _other_voters(state, leader) if other != peer]
+    if any(p.needs_snapshot for p in others):
+        others = [p for p in others if p.match >= at]
     have = state.membership.is_voter(state.me) + sum(p.may_lead(now - state.config.election_max_s) for p in others)
-    busy = any(p.needs_snapshot and now - p.heard <= state.config.lag_s for p in others)
-    return have >= state.membership.quorum and not busy
+    return have >= state.membership.quorum
 
 
 def _other_voters(state: CoreState, leader: Leader) -> list[tuple[PeerId, Progress]]:

@@ -196,6 +196,8 @@ RESET = durable_step("snapshot.reset", "the log begins after the snapshot")
 
 SPARE_BYTES = 4 << 20
 """At least this much space must stay free after a snapshot, unless `snapshot_reserve_bytes` is smaller."""
+RETRY_S = 60.0
+"""A peer whose disk became full during a snapshot tries again after this time. Other files may have taken the space."""
 
 
 class SnapshotReceiver:
@@ -218,6 +220,7 @@ class SnapshotReceiver:
         self._reserve_bytes = reserve_bytes
         self._margin_bytes = 0
         """How much more space the last snapshot needed than it had said."""
+        self._margin_until = 0.0
         self._told = SnapshotSpace.ENOUGH
 
     def on_chunk(self, envelope: Envelope) -> None:
@@ -281,7 +284,7 @@ class SnapshotReceiver:
             size = f"the state of the group takes {chunk.size_bytes >> 20} MiB"
             why = {
                 SnapshotSpace.IF_STATE_DROPPED: f"{size}, which does not fit beside this peer's own: it deletes its own "
-                "state first, as soon as a majority of the group has one without it",
+                "state first, as soon as a majority of the group has one without it. A larger disk or map helps, too",
                 SnapshotSpace.TOO_SMALL: f"{size}, and there is no room for it: this peer stays behind until it has a "
                 "larger disk or map",
             }
@@ -309,6 +312,8 @@ class SnapshotReceiver:
     # --- chunks --------------------------------------------------------------------------------------------------
 
     def _begin(self, sender: int, chunk: SnapshotChunk) -> None:
+        if trio.current_time() > self._margin_until:
+            self._margin_bytes = 0
         space = self._space_for(chunk.size_bytes)
         if space is SnapshotSpace.ENOUGH:
             self._told = space
@@ -336,6 +341,7 @@ class SnapshotReceiver:
             return
         if self.state.engine.info().writable_bytes < self._spare_bytes(chunk.size_bytes) // 2 + len(chunk.data):
             self._margin_bytes += chunk.size_bytes // 4 + 1
+            self._margin_until = trio.current_time() + RETRY_S
             self.name = None
             self.clear_spare_slot()
             return
@@ -465,8 +471,9 @@ class SnapshotSender:
             if now - moved > limits.snapshot_patience_s or (self._reply is not None and self._reply.installed):
                 return
             space = SnapshotSpace.ENOUGH if self._reply is None else self._reply.space
-            may_drop = space is SnapshotSpace.IF_STATE_DROPPED and node.core.may_drop_state(peer, node.clock())
-            if space is SnapshotSpace.TOO_SMALL or (space is SnapshotSpace.IF_STATE_DROPPED and not may_drop):
+            asks = space is SnapshotSpace.IF_STATE_DROPPED
+            may_drop = asks and node.core.may_drop_state(peer, reader.at.index, node.clock())
+            if space is not SnapshotSpace.ENOUGH and not may_drop:
                 self._waits[peer] = now + limits.snapshot_patience_s
                 return
             if number and self._reply is not None and not self._reply.wanted:

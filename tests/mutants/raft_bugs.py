@@ -347,6 +347,12 @@ RAFT = (
         ),
     ),
     Mutant(
+        "a-current-state-is-dropped",
+        "our own: an independent review",
+        "a late reply starts a snapshot that is not needed, and a peer with a small disk deletes its current state for it",
+        (Edit("shardkv.raftlog.follower", "        state.raise_commit(at.index)", "        pass"),),
+    ),
+    Mutant(
         "intent-dropped-at-start",
         "lessons 9; design.md, two environments",
         "a crash in the middle of installing a snapshot: the start forgets the half that is missing",

@@ -20,7 +20,7 @@ from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.node import NodeLimits
-from shardkv.raftlog.snapshot import SnapshotReader, row_name, unpack_chunk
+from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -550,21 +550,79 @@ def test_a_peer_that_has_no_room_for_any_state_waits_until_it_has() -> None:
     simulate(body, seed=3)
 
 
-def test_a_peer_that_died_without_a_state_does_not_keep_another_from_dropping_its_own() -> None:
-    """Seed 102018."""
+def test_beside_a_peer_without_a_state_only_current_states_count() -> None:
+    """A peer without a state kept all others from deleting theirs, also if it was dead (seed 102018) or had no room."""
     played = Script()
     played.run("cluster 5\ntimeout 0\ndeliver all\ntick 0\ndeliver all\nauto off")
     core = played.core(0)
-    reply, lag_s = HeartbeatReply(core.state.term, core.state.commit), core.state.config.lag_s
-    core.step(Envelope(4, 0, HeartbeatReply(reply.term, reply.match, needs_snapshot=True)), played.now)
+    reply = HeartbeatReply(core.state.term, core.state.commit)
 
-    def may_drop(after_s: float, *heard: int) -> bool:
-        for _ in range(round(10 * after_s)):
+    def may_drop(at: int, *heard: int) -> bool:
+        for _ in range(20):
             played.now += 0.1
             for peer in heard:
                 core.step(Envelope(peer, 0, reply), played.now)
-        return core.may_drop_state(3, played.now)
+        return core.may_drop_state(3, at, played.now)
 
-    assert not may_drop(lag_s - 1, 1, 2, 3), "one at a time"
-    assert not may_drop(2, 1, 3), "no majority has a state"
-    assert may_drop(0.1, 1, 2, 3)
+    assert may_drop(reply.match + 1, 1, 2, 3), "all have a state"
+    core.step(Envelope(4, 0, HeartbeatReply(reply.term, reply.match, needs_snapshot=True)), played.now)
+    assert not may_drop(reply.match + 1, 1, 2, 3), "the others are behind the snapshot"
+    assert not may_drop(reply.match, 1, 3), "no majority has a state"
+    assert may_drop(reply.match, 1, 2, 3)
+
+
+def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
+    """A late reply started a snapshot for a peer that needed none, and it deleted its state. The third peer was far
+    behind, so the leader had the only copy of acknowledged writes."""
+
+    async def body(world: SimWorld) -> None:
+        behind = await behind_with_a_state(world)
+        group, client, third = behind.group, behind.client("client"), (behind.leader + 2) % 3
+        group.start(behind.late)
+        await behind.caught_up(5.0)
+        group.crash(third)
+        for number in range(40):
+            await do(client, Put(b"%d" % number, b"2" * 40_000))
+        await trio.sleep(1.0)
+        disk = world.disks[group.names[third], "state"]
+        disk.capacity_bytes, enough = disk.used_bytes // 2, disk.capacity_bytes  # it answers, and stays behind
+        group.start(third)
+        await trio.sleep(0.5)
+        await do(client, Put(b"last", b"acknowledged"))
+        node = group.peers[behind.late].node
+        old = HeartbeatReply(node.core.state.term, 0, needs_snapshot=True)
+        node.transport.send([Envelope(behind.late, behind.leader, old)])
+        with trio.move_on_after(0.5):
+            await world.until(lambda: node.core.state.needs_snapshot, 0.001)
+        group.crash(behind.leader)
+        disk.capacity_bytes = enough
+        assert (await client.call(Method.GET, [b"0"], deadline_s=10.0))[1] == b"2" * 40_000
+
+    simulate(body, seed=3)
+
+
+def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
+    """It expected all later snapshots to be larger than they say, and had no state until it was restarted."""
+
+    async def body(world: SimWorld) -> None:
+        behind = await behind_with_a_state(world)
+        name, filled = behind.group.names[behind.late], trio.Event()
+        disk = world.disks[name, "state"]
+
+        def fill(chunk: SnapshotChunk) -> None:
+            if chunk.number == 2 and not filled.is_set():
+                disk.capacity_bytes = disk.used_bytes + 100_000
+                filled.set()
+
+        small(world, behind, 1.2)
+        behind.group.start(behind.late)
+        watch_chunks(world, name, fill)
+        await filled.wait()
+        await trio.sleep(1.0)
+        small(world, behind, 1.2)
+        await trio.sleep(RETRY_S / 2)
+        assert behind.behind() >= 40, "it does not try again and again"
+        await trio.sleep(RETRY_S / 2 + 5)
+        assert behind.behind() == 0
+
+    simulate(body, seed=3)

@@ -229,6 +229,15 @@ class WatchedCore(RaftCore):
         if self._watch.invariants:
             self.check_log_on_disk()
 
+    def drop_state(self) -> bool:
+        """See `RaftCore.drop_state`. The group may depend on a peer that has all committed entries."""
+        state, committed = self.state, self._witness.committed
+        if self._watch.invariants and committed and not state.needs_snapshot:
+            last = committed[max(committed)]
+            if last.index <= state.durability.stable and state.log.term_at(last.index) == last.term:
+                raise InvariantBroken(f"peer {state.me} deletes its state, though it has all committed entries")
+        return super().drop_state()
+
     def take_effects(self) -> Effects:
         """See `RaftCore.take_effects`. All promises in the messages are checked. If there are no effects, nothing has
         changed, and the check after the next call is enough."""

@@ -14,6 +14,7 @@ import trio
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.machine import plain
+from shardkv.raftlog.messages import Envelope, HeartbeatReply
 from shardkv.raftlog.net.sim import RELIABLE
 from shardkv.raftlog.node import NodeLimits
 from shardkv.store.memory_engine import MemoryEngine
@@ -55,6 +56,22 @@ class Returning:
             while self._behind() > CAUGHT_UP:
                 await trio.sleep(PAUSE_S)
             nursery.cancel_scope.cancel()
+        if self.small_disk:
+            await self._ask_too_late()
+
+    async def _ask_too_late(self) -> None:
+        """An old reply of the peer, which asks for a snapshot, reaches the leader just after a write."""
+        self.world.net.links.clear()
+        await trio.sleep(4 * DELAY_S[1])
+        written = trio.Event()
+        for leader in self.group.leaders():
+            node = self.group.peers[leader].node
+            node.submit(plain(WRITE), lambda outcome: written.set())
+            await written.wait()
+            if leader != self.peer:
+                old = HeartbeatReply(node.core.state.term, 0, needs_snapshot=True)
+                self.group.peers[self.peer].node.transport.send([Envelope(self.peer, leader, old)])
+        await trio.sleep(self.group.config.heartbeat_s)
 
     def _prepare(self) -> None:
         """Set the limits and the disks of this group so that the numbers above are right."""
