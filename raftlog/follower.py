@@ -124,8 +124,7 @@ def _answer(state: CoreState, leader: PeerId, role: Follower, context: int) -> N
 
 def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, now: float) -> None:
     """The node collects the chunks. The core learns that the leader is alive, and that the snapshot's last entry is
-    committed. If our log has that entry, the node then sees that it needs no snapshot. It must not delete its state for
-    this one: it may be a part of the only majority that has these entries."""
+    committed. If our log has that entry, the node then sees that it needs no snapshot."""
     hear(state, sender, now)
     at = message.snapshot[1]
     if state.installing is None and at.index > state.commit and state.log.term_at(at.index) == at.term:

@@ -553,16 +553,12 @@ def _short_voters(state: CoreState, leader: Leader) -> int:
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
-    """Whether `peer` may delete its state for a snapshot up to `at`. A majority must have a state without it, and
-    must have been heard lately. A new leader waits, because it counts all peers as heard at first.
-
-    A peer asks only if it lacks the snapshot's last entry, so a majority has committed that entry without it. But a peer
-    without a state may be a part of that majority. While there is one, only those count that have the entry."""
+    """Whether `peer` may delete its state for a snapshot up to `at`. Not counting `peer`, a majority must have a state
+    and all entries up to `at`, and must have been heard lately. A new leader waits, because it counts all peers as heard
+    at first."""
     if now - leader.since <= state.config.election_max_s:
         return False
-    others = [p for other, p in _other_voters(state, leader) if other != peer]
-    if any(p.needs_snapshot for p in others):
-        others = [p for p in others if p.match >= at]
+    others = [p for other, p in _other_voters(state, leader) if other != peer and p.match >= at]
     have = state.membership.is_voter(state.me) + sum(p.may_lead(now - state.config.election_max_s) for p in others)
     return have >= state.membership.quorum
 

@@ -214,7 +214,7 @@ class ReplicatedStateMachine(Protocol):
 
     def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
         """Propose an operation. `done` is called exactly once, perhaps before `submit` returns. Never blocks. Equal
-        operations that have a `client` or are `idempotent` may be proposed only once, and then have the same outcome."""
+        operations that have a `client` or are `idempotent` may share one log entry, and then have the same outcome."""
         ...
 
     def when_readable(

@@ -834,7 +834,7 @@ class Node:
     def has(self, at: LogId) -> bool:
         """See `SnapshotHost.has`."""
         state = self.core.state
-        return at.index <= min(state.commit, state.durability.stable) and not state.needs_snapshot
+        return at.index <= state.commit and not state.needs_snapshot
 
     def reply(
         self,

@@ -100,7 +100,7 @@ def _repeat_key(operation: Operation) -> tuple[str, bytes]:
 class Repeats:
     """Lets the repeats of an operation wait for the copy that is under way, instead of making the log longer. Otherwise
     a group whose replies come after its clients' time-outs would stay that slow for ever. Only for operations with a
-    session, and for idempotent ones. Of all others, two equal operations are two writes."""
+    session, and for idempotent ones. Other operations are never joined: two equal ones are two writes."""
 
     def __init__(self) -> None:
         self._waiting: dict[tuple[str, bytes], list[Callable[[OperationOutcome], Any]]] = {}

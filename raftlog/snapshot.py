@@ -143,7 +143,8 @@ class SnapshotHost(Protocol):
     """What a `SnapshotReceiver` needs of its node."""
 
     def has(self, at: LogId) -> bool:
-        """The log has everything up to `at`, committed and durable: the snapshot is not needed."""
+        """The log has everything up to `at`, and it is committed: the snapshot is not needed. The reply that says so
+        waits until these entries are durable."""
         ...
 
     def reply(
@@ -197,7 +198,7 @@ RESET = durable_step("snapshot.reset", "the log begins after the snapshot")
 SPARE_BYTES = 4 << 20
 """At least this much space must stay free after a snapshot, unless `snapshot_reserve_bytes` is smaller."""
 RETRY_S = 60.0
-"""A peer whose disk became full during a snapshot tries again after this time. Other files may have taken the space."""
+"""A peer whose disk became full during a snapshot tries again after this time. The space may be free again by then."""
 
 
 class SnapshotReceiver:
@@ -231,6 +232,8 @@ class SnapshotReceiver:
             return
         if self.host.has(chunk.snapshot[1]):
             self.host.reply(envelope.sender, chunk.snapshot, chunk.number + 1, installed=True)
+            if self.name == chunk.snapshot:
+                self._give_up()
             return
         if self.name != chunk.snapshot:
             self._begin(envelope.sender, chunk)
@@ -240,8 +243,7 @@ class SnapshotReceiver:
             self.host.reply(envelope.sender, chunk.snapshot, self.wanted, after=self.after)
 
     def clear_spare_slot(self) -> None:
-        """Delete what is in the slot that is not live: an unfinished snapshot, or the state before the last one.
-        Called at a start and after an installation."""
+        """Delete what is in the slot that is not live: an unfinished snapshot, or the state before the last one."""
         spare = self._slots()[1]
         with spare.read() as txn:
             if all(txn.last(table) is None for table in self.machine.tables):
@@ -252,6 +254,11 @@ class SnapshotReceiver:
             self.busy = False
 
         clear_slot(self.state, self.machine.tables, spare.slot, swept)
+
+    def _give_up(self) -> None:
+        """Delete the snapshot that is being received."""
+        self.name = None
+        self.clear_spare_slot()
 
     def _slots(self) -> tuple[SlotEngine, SlotEngine]:
         """The live slot and the other one."""
@@ -342,8 +349,7 @@ class SnapshotReceiver:
         if self.state.engine.info().writable_bytes < self._spare_bytes(chunk.size_bytes) // 2 + len(chunk.data):
             self._margin_bytes += chunk.size_bytes // 4 + 1
             self._margin_until = trio.current_time() + RETRY_S
-            self.name = None
-            self.clear_spare_slot()
+            self._give_up()
             return
         self.busy = True
         slot = self._slots()[1]
@@ -377,7 +383,7 @@ class SnapshotReceiver:
             self.name = None
             return
         if not self.host.begin_install(at):
-            self.name = None
+            self._give_up()
             return
         self.busy = True
 

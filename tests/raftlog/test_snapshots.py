@@ -550,7 +550,7 @@ def test_a_peer_that_has_no_room_for_any_state_waits_until_it_has() -> None:
     simulate(body, seed=3)
 
 
-def test_beside_a_peer_without_a_state_only_current_states_count() -> None:
+def test_a_peer_may_drop_its_state_if_a_majority_has_a_current_one() -> None:
     """A peer without a state kept all others from deleting theirs, also if it was dead (seed 102018) or had no room."""
     played = Script()
     played.run("cluster 5\ntimeout 0\ndeliver all\ntick 0\ndeliver all\nauto off")
@@ -564,9 +564,8 @@ def test_beside_a_peer_without_a_state_only_current_states_count() -> None:
                 core.step(Envelope(peer, 0, reply), played.now)
         return core.may_drop_state(3, at, played.now)
 
-    assert may_drop(reply.match + 1, 1, 2, 3), "all have a state"
-    core.step(Envelope(4, 0, HeartbeatReply(reply.term, reply.match, needs_snapshot=True)), played.now)
     assert not may_drop(reply.match + 1, 1, 2, 3), "the others are behind the snapshot"
+    core.step(Envelope(4, 0, HeartbeatReply(reply.term, reply.match, needs_snapshot=True)), played.now)
     assert not may_drop(reply.match, 1, 3), "no majority has a state"
     assert may_drop(reply.match, 1, 2, 3)
 
@@ -597,6 +596,27 @@ def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
         group.crash(behind.leader)
         disk.capacity_bytes = enough
         assert (await client.call(Method.GET, [b"0"], deadline_s=10.0))[1] == b"2" * 40_000
+
+    simulate(body, seed=3)
+
+
+@pytest.mark.parametrize("times", [1.5, 3])
+def test_a_peer_takes_no_snapshot_of_entries_that_it_is_saving(times: float) -> None:
+    """With a small disk it deleted its state. With a large one it kept a second copy."""
+
+    async def body(world: SimWorld) -> None:
+        behind = await behind_with_a_state(world)
+        behind.group.start(behind.late)
+        await trio.sleep(3.0)
+        small(world, behind, times)
+        peer = behind.group.peers[behind.late]
+        peer.log.conditions = replace(peer.log.conditions, commit_s=(0.5, 0.5))
+        await do(behind.client("client"), Put(b"last", b"acknowledged"))
+        old = HeartbeatReply(peer.node.core.state.term, 0, needs_snapshot=True)
+        peer.node.transport.send([Envelope(behind.late, behind.leader, old)])
+        await trio.sleep(5.0)
+        assert behind.marks(behind.late)["state dropped for a snapshot"] == 1 and behind.behind() == 0
+        assert peer.state.engine.disk.used_bytes < 50 * 40_000
 
     simulate(body, seed=3)
 

@@ -234,7 +234,7 @@ class WatchedCore(RaftCore):
         state, committed = self.state, self._witness.committed
         if self._watch.invariants and committed and not state.needs_snapshot:
             last = committed[max(committed)]
-            if last.index <= state.durability.stable and state.log.term_at(last.index) == last.term:
+            if state.log.term_at(last.index) == last.term:
                 raise InvariantBroken(f"peer {state.me} deletes its state, though it has all committed entries")
         return super().drop_state()
 
