@@ -132,6 +132,11 @@ async def _request(stream: trio.SocketStream) -> tuple[str, str] | None:
         data += more
         if not more or len(data) > REQUEST_BYTES:
             return None
+    return request_line(data)
+
+
+def request_line(data: bytes) -> tuple[str, str] | None:
+    """The method and the path in the head of a request. None if this is not HTTP/1."""
     match data.partition(b"\r\n")[0].decode("latin-1").split(" "):
         case [method, target, version] if version.startswith("HTTP/1."):
             return method, target.partition("?")[0]

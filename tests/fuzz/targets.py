@@ -16,6 +16,7 @@ from unittest.mock import patch
 
 from shardkv.config import ShardConfig
 from shardkv.group_machine import GroupMachine
+from shardkv.metrics import request_line
 from shardkv.protocol import (
     AddStep,
     AppendStep,
@@ -108,6 +109,7 @@ def _frames(data: bytes) -> None:
         ],
         frames.decode_replies,
         frames.Deframer().feed,
+        request_line,
     ]
     readers[data[0] % len(readers) if data else 0](data[1:])
 
@@ -255,7 +257,8 @@ def _frame_examples() -> list[bytes]:
         *frames.encode_batch([frames.encode_request(1, 2, [0, 0, 0, 0, b"x"])]),
         *frames.encode_batch([frames.encode_reply(1, [0, 5])]),
     )
-    return [bytes([number]) + body[4:] for number, body in enumerate(bodies)] + [b"\5" + bodies[-1]]
+    scrape = b"\6GET /metrics?a=b HTTP/1.1\r\n\r\n"
+    return [bytes([number]) + body[4:] for number, body in enumerate(bodies)] + [b"\5" + bodies[-1], scrape]
 
 
 def _command_examples() -> list[bytes]:

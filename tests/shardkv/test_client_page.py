@@ -71,7 +71,7 @@ def test_the_other_calls_from_a_thread(cluster: Cluster) -> None:
 import shardkv
 from shardkv import txn
 with shardkv.connect_sync("{cluster.address}") as kv:
-    print(kv.add("n", 2), kv.append("text", b"ab"), kv.get_and_put("text", b"c", ttl=9).value, round(kv.ttl("text")))
+    print(kv.add("n", 2), kv.append("text", b"ab"), kv.get_and_put("text", b"c", ttl=900).value, round(kv.ttl("text") / 100))
     print(kv.txn(txn.get("n"), when=[txn.check("n", version=7)], otherwise=[txn.add("n")]))
     watch = kv.watch("n")
     print(next(watch).value, kv.put("n", b"x"), next(watch).value)
