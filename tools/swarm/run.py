@@ -359,14 +359,17 @@ class Run:
             nursery.cancel_scope.cancel()
 
     async def _operator(self) -> None:
-        """Cancel changes that wait for a group that is down for good."""
+        """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the controllers'
+        leader may still be short of space."""
         controller = self.cluster.controller().controller
-        for how in (Cancel.YES, Cancel.ACCEPT_LOSS):
+        steps = [Cancel.YES, Cancel.ACCEPT_LOSS]
+        while steps:
             await trio.sleep(3.0)
             change = (await controller.read_state()).running
-            if change is not None and self.nemesis.gone & change.config.groups.keys():
-                with suppress(KvError):
-                    await controller.cancel(how, num=change.config.num)
+            with suppress(KvError):
+                if change is not None and self.nemesis.gone & change.config.groups.keys():
+                    await controller.cancel(steps[0], num=change.config.num)
+                del steps[0]
 
     async def _deleted(self, controller: Controller) -> None:
         """What moved away is deleted at every group that lives, whatever became of others."""

@@ -203,3 +203,9 @@ def test_the_page_of_a_campaign_counts_each_seed_once_and_claims_no_fault_that_w
     del marks["fault: ring"]
     with pytest.raises(ValueError, match="no seed reached ring"):
         campaign_page(map(json.dumps, rows))
+
+
+def test_the_operator_repeats_a_cancel_that_was_refused() -> None:
+    """In this seed the controllers' leader is short of space when the operator cancels a change."""
+    outcome = play(106626)
+    assert outcome.verdict == "passed", outcome.text
