@@ -205,7 +205,8 @@ def test_the_page_of_a_campaign_counts_each_seed_once_and_claims_no_fault_that_w
         campaign_page(map(json.dumps, rows))
 
 
-def test_the_operator_repeats_a_cancel_that_was_refused() -> None:
-    """In this seed the controllers' leader is short of space when the operator cancels a change."""
-    outcome = play(106626)
+@pytest.mark.parametrize("seed", [106626, 107408])
+def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
+    """106626: the operator's cancel is refused at first. 107408: a peer with a small disk must apply its own log."""
+    outcome = play(seed)
     assert outcome.verdict == "passed", outcome.text
