@@ -8,7 +8,7 @@ virtual seconds; histories must be linearizable, and "unknown" is no answer.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import trio
 
@@ -143,6 +143,10 @@ class _Clients:
 async def generic(world: SimWorld, sessions: bool, params: Params) -> int:
     """GenericTest: three iterations of clients that put, with what the parameters say happening to the servers."""
     limits = SNAPSHOT_LIMITS if params.snapshots else PLAIN_LIMITS
+    if params.partitions:
+        # A leader keeps its log while it waits for the receiver of a snapshot. These clients write more than
+        # `check_sizes` allows in two seconds, so it must give up a peer that is cut off sooner than usual.
+        limits = replace(limits, snapshot_retry_s=0.1, snapshot_patience_s=0.4)
     lab = KvLab(world, params.servers, sessions, unreliable=params.unreliable, limits=limits)
     calm = not (params.unreliable or params.crash or params.partitions)
     clients = [lab.client() for _ in range(params.clients)]
