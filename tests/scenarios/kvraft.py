@@ -143,7 +143,7 @@ class _Clients:
 async def generic(world: SimWorld, sessions: bool, params: Params) -> int:
     """GenericTest: three iterations of clients that put, with what the parameters say happening to the servers."""
     limits = SNAPSHOT_LIMITS if params.snapshots else PLAIN_LIMITS
-    if params.partitions:
+    if params.snapshots and params.partitions:
         # A leader keeps its log while it waits for the receiver of a snapshot. These clients write more than
         # `check_sizes` allows in two seconds, so it must give up a peer that is cut off sooner than usual.
         limits = replace(limits, snapshot_retry_s=0.1, snapshot_patience_s=0.4)
