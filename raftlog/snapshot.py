@@ -291,7 +291,7 @@ class SnapshotReceiver:
             size = f"the state of the group takes {chunk.size_bytes >> 20} MiB"
             why = {
                 SnapshotSpace.IF_STATE_DROPPED: f"{size}, which does not fit beside this peer's own: it deletes its own "
-                "state first, as soon as a majority of the group has one without it. A larger disk or map helps, too",
+                "state first, as soon as a majority of the group is up to date. A larger disk or map helps, too",
                 SnapshotSpace.TOO_SMALL: f"{size}, and there is no room for it: this peer stays behind until it has a "
                 "larger disk or map",
             }

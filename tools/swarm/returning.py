@@ -103,8 +103,8 @@ class Returning:
         return int.from_bytes(found[0], "big") if found else 0
 
     def _shrink(self) -> None:
-        """Leave room on the disk of the peer for one state, and for half of the group's beside it. The peer needs some of
-        that to apply its own log when it starts. A real peer has its reserve for this."""
+        """Shrink the peer's disk to about one and a half states. The peer needs some free space
+        to apply its own log when it starts. A real peer has its reserve for this."""
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
         disk = self.world.disks[self.group.names[self.peer], "state"]
         disk.capacity_bytes = (
