@@ -1,4 +1,6 @@
-"""`python -m tests.fuzz TARGET [SECONDS]` looks for input that reaches new lines of our code, and shows it if the code fails.
+"""`python -m tests.fuzz TARGET [SECONDS [FOLDER]]` looks for input that makes our code fail.
+
+With a FOLDER, the inputs that reached new code are kept there, and the next run goes on from them. So is a finding.
 
 Needs the package `atheris`. The targets are in `targets.py`. A run tries new input each time, unless `FUZZ_SEED` is a
 number above 0.
@@ -19,13 +21,15 @@ with atheris.instrument_imports(include=["shardkv"]):
 
 def main() -> None:
     """Fuzz one target; the exit code is not 0 after a finding."""
-    if len(sys.argv) not in (2, 3) or sys.argv[1] not in TARGETS:
+    if len(sys.argv) not in (2, 3, 4) or sys.argv[1] not in TARGETS:
         sys.exit(f"{__doc__}\nTargets: {', '.join(TARGETS)}")
-    name, seconds = sys.argv[1], sys.argv[2] if len(sys.argv) == 3 else "10"
+    name, seconds = sys.argv[1], sys.argv[2] if sys.argv[2:] else "10"
     target = TARGETS[name]
-    with TemporaryDirectory() as corpus:
+    with TemporaryDirectory() as temporary:
+        corpus = Path(sys.argv[3] if sys.argv[3:] else temporary, name)
+        corpus.mkdir(parents=True, exist_ok=True)
         for number, example in enumerate([*target.examples, *FINDINGS.get(name, [])]):
-            Path(corpus, str(number)).write_bytes(example)
+            (corpus / str(number)).write_bytes(example)
         options = [
             f"-max_total_time={seconds}",
             f"-seed={os.environ.get('FUZZ_SEED', '0')}",
@@ -34,8 +38,9 @@ def main() -> None:
             "-rss_limit_mb=1024",
             "-timeout=10",
             "-print_final_stats=1",
+            f"-artifact_prefix={corpus}-",
         ]
-        atheris.Setup([sys.argv[0], *options, "-artifact_prefix=/dev/null", corpus], lambda data: check(target, data))
+        atheris.Setup([sys.argv[0], *options, str(corpus)], lambda data: check(target, data))
         atheris.Fuzz()
 
 
