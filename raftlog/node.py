@@ -16,7 +16,7 @@ because the leader waits for its acknowledgement.
 the leader. The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read
 is made while the heartbeat round is under way, and answered when the round is confirmed. Each turn makes and answers
 only a few reads, for `SLICE_S` at most. So heartbeats are never late, however many long scans wait. The long reads of
-different tokens are made in turn.
+different tokens are made in turn. While writes or small reads wait, long reads get at most half of the time.
 """
 
 from __future__ import annotations
@@ -254,6 +254,8 @@ class NodeReads:
         """The other reads that are ready. Each may take milliseconds."""
         self.waiting = 0
         """How many small reads wait for an answer."""
+        self._long_from = float("-inf")
+        """When writes and small reads have had as much time as the last long reads took."""
 
     def __bool__(self) -> bool:
         """Some reads wait for a turn."""
@@ -302,8 +304,8 @@ class NodeReads:
             return
         asked, view = self._asked, self._node.rsm.view
         self._answer_some(self._ready, view, SLICE_S)
-        if long:
-            self._answer_some(self.long, view, LONG_SLICE_S)
+        if long and self.long:
+            self._answer_long(view)
         if asked and not self._node.core.may_read_early():
             asked.clear()
         for _ in range(min(len(asked), SLICE)):
@@ -311,6 +313,15 @@ class NodeReads:
             if read.out and self._made < EARLY_READS:
                 read.value = read.read(view)
                 self._made += 1
+
+    def _answer_long(self, view: ReadTxn) -> None:
+        """A write needs several turns, and must not wait for a page of a scan before each of them."""
+        node = self._node
+        began = node.clock()
+        if began >= self._long_from or not (self.waiting or node.rsm.waiters):
+            self._answer_some(self.long, view, LONG_SLICE_S)
+            ended = node.clock()
+            self._long_from = ended + min(ended - began, SLICE_S)
 
     def _answer_some(self, reads: deque[_Read] | FairQueue, view: ReadTxn, seconds: float) -> None:
         if not reads:
@@ -348,8 +359,9 @@ class NodeReads:
 
     def close(self) -> None:
         """Answer all reads that are ready, and fail those that the core has not seen."""
-        while self._ready or self.long:
-            self.work()
+        for reads in (self._ready, self.long):
+            while reads:
+                self._answer_some(reads, self._node.rsm.view, SLICE_S)
         for read in self._new:
             read.done(Unknown("the peer stops"))
         self._new.clear()

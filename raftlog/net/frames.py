@@ -321,9 +321,10 @@ def _fitting(encoded: bytes) -> bytes:
     return encoded
 
 
-def in_parts(body: bytes, part_bytes: int) -> Iterator[bytes]:
-    """Divide a frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of anything
-    takes a millisecond at most. Raises `CodecError`."""
+def in_parts(body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS) -> Iterator[bytes]:
+    """Divide a longer frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of
+    anything takes a millisecond at most. It takes longer to find where the requests end, so a part of a longer frame has
+    at most `part_requests`. Raises `CodecError`."""
     if len(body) <= part_bytes:
         yield body
         return
@@ -334,7 +335,7 @@ def in_parts(body: bytes, part_bytes: int) -> Iterator[bytes]:
     whole = left
     while left:
         first, taken = at, 0
-        while taken < left and at - first < part_bytes:
+        while taken < min(left, part_requests) and at - first < part_bytes:
             at = find_end(body, at, REQUEST_ITEMS)
             taken += 1
         left -= taken

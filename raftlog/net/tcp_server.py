@@ -49,18 +49,21 @@ from shardkv.raftlog.net.tls import FIRST_BYTE, Certificate, Stream, TlsStream, 
 T = TypeVar("T")
 
 PASS_REQUESTS = 4096
-"""The most requests of all clients together that are taken in one pass of the loop. Each may have `SHARED_REQUESTS`."""
-SHARED_REQUESTS = 64
+"""The most requests of all clients together that are taken in one pass of the loop ..."""
+CLIENT_PASS_REQUESTS = 64
+"""... but each client may have this many."""
 SHARED_BYTES = 16 << 10
-"""While others are served too, at most this many requests are handled at a stretch, and about this many bytes."""
+"""While other tokens are served too, about this many bytes of requests are handled at a stretch."""
+PAUSE_S = 0.1
+"""While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 OTHERS_S = 5.0
 """For how long a client counts as one of those who also want to be served."""
 LARGE_BYTES = 64 << 10
 """A client with more bytes than this in unanswered requests is told that the server is working on them ..."""
-UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
-NO_TOKEN = "this cluster wants a token: set SHARDKV_TOKEN to one that `shardkv token add` has made"
 AT_WORK_S = 0.2
 """... at most this often, whenever a request of that size is answered."""
+UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
+NO_TOKEN = "this cluster wants a token: set SHARDKV_TOKEN to one that `shardkv token add` has made"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +77,8 @@ class ServerLimits:
     """The most clients with the same token."""
     turn_ms: int = 1
     """How long the server works for one token before others have their turn. See `_Share`."""
+    turn_requests: int = 64
+    """How many requests of one token it takes in that turn. With fewer, others wait less and a busy token gets less done."""
     clients_max: int = 896
     """The most clients. It is lower than `connections_max`, so there is always room for peers."""
     connections_max: int = 960
@@ -94,7 +99,7 @@ class ServerLimits:
     requests that were already read are still answered."""
     arriving_bytes_max: int = 64 << 20
     """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
-    limit, the client whose request began first is disconnected."""
+    limit, the token with the most such bytes loses the client whose request began first."""
     arriving_s: float = 60.0
     """How long a request may take to arrive completely."""
     silence_s: float = 30.0
@@ -140,11 +145,13 @@ class _Share:
     """What the server does for the clients of one token, so that others get their part.
 
     **The rule**: while the server also serves other tokens, one token gets at most half of its time, and has at most
-    `2 * SHARED_REQUESTS` unanswered requests. Its clients wait in a queue, which each passes with one batch.
+    `2 * turn_requests` unanswered requests. Its clients wait in a queue, which each passes with one batch.
     """
 
-    def __init__(self, turn_s: float) -> None:
-        self._turn_s = turn_s
+    def __init__(self, limits: ServerLimits, worked_s: Callable[[], float] = thread_time) -> None:
+        self._turn_s = limits.turn_ms / 1000
+        self._turn_requests = limits.turn_requests
+        self._worked_s = worked_s
         self._even_at = 0.0
         """When the others have had as much time as this token."""
         self.unanswered = 0
@@ -155,15 +162,22 @@ class _Share:
         """The server has just worked for this token for so long."""
         self._even_at = max(self._even_at, trio.current_time() - seconds) + 2 * seconds
 
+    def pause(self, seconds: float) -> None:
+        """The token's next turn comes after this time at the earliest."""
+        self._even_at = max(self._even_at, trio.current_time() + seconds)
+
     def _is_ahead(self) -> bool:
         return self._even_at - trio.current_time() > self._turn_s
 
     async def wait(self, others: Callable[[], bool]) -> None:
         """Wait until it is this token's turn, and the caller's among its clients, as long as there are `others`."""
-        if self._queue.locked() or self.unanswered >= SHARED_REQUESTS or self._is_ahead():
+        if self._queue.locked() or self.unanswered >= self._turn_requests or self._is_ahead():
             async with self._queue:
-                while self.unanswered >= SHARED_REQUESTS and others():
+                began = self._worked_s()
+                while self.unanswered >= self._turn_requests and others():
                     await trio.sleep(self._turn_s)
+                # Most work for a request is done after it was taken. In a long wait, most work was for others.
+                self.pause(min(self._worked_s() - began, PAUSE_S))
                 if self._is_ahead():
                     await trio.sleep_until(self._even_at)
 
@@ -244,6 +258,7 @@ class _Client:
         """Close the connection, and report why."""
         if not self.closed:
             self.closed = True
+            self.share.pause(PAUSE_S)  # or it could connect and do the same again at once
             self._counts.cut[about or "protocol"] += 1
             self._troubles(f"the connection of client {self.who} is closed: {why}", about or why)
             self._scope.cancel()
@@ -474,7 +489,10 @@ class TcpServer:
             self._arriving[client] = wanted
             client.limit_time(trio.current_time() + self._limits.arriving_s)
             while sum(self._arriving.values()) > self._limits.arriving_bytes_max:
-                oldest = next(iter(self._arriving))
+                by_token: Counter[bytes] = Counter()
+                for one, size in self._arriving.items():
+                    by_token[one.token] += size
+                oldest = max(self._arriving, key=lambda one: by_token[one.token])
                 del self._arriving[oldest]
                 oldest.cut("too many long requests are arriving, and its own takes the longest", "arriving")
 
@@ -653,7 +671,7 @@ class TcpServer:
                     self.counts,
                     nursery.cancel_scope,
                     self._note_answered,
-                    self._shares.setdefault(hello.token, _Share(self._limits.turn_ms / 1000)),
+                    self._shares.setdefault(hello.token, _Share(self._limits)),
                 )
                 self._open[client] = None
                 self._check_token(client)  # it may have been withdrawn during the handshake
@@ -713,20 +731,20 @@ class TcpServer:
         self._note_arriving(client, deframer.wanted, another=bool(bodies))
         # All clients together must leave time for the peers, whose messages wait for the end of this pass.
         most, most_bytes = (
-            min(self._limits.outstanding_max, max(SHARED_REQUESTS, PASS_REQUESTS // len(self._open))),
+            min(self._limits.outstanding_max, max(CLIENT_PASS_REQUESTS, PASS_REQUESTS // len(self._open))),
             RECEIVE_BYTES,
         )
         if others:
-            most, most_bytes = min(most, SHARED_REQUESTS), SHARED_BYTES
+            most, most_bytes = min(most, self._limits.turn_requests), SHARED_BYTES
         requests: list[_TcpRequest] = []
         taken_bytes = 0
         for body in bodies:
-            for part in in_parts(body, most_bytes):
+            for part in in_parts(body, most_bytes, most):
                 found = decode_requests(part)
                 size = len(part) // max(1, len(found))  # on average: what matters is the sum
                 requests += [_TcpRequest(client, number, method, args, size, now) for number, method, args in found]
                 taken_bytes += len(part)
-                if taken_bytes > most_bytes or len(requests) > most:
+                if taken_bytes > most_bytes or len(requests) >= most:
                     for start in range(0, len(requests), most):
                         yield requests[start : start + most], True
                     requests, taken_bytes = [], 0

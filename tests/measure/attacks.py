@@ -2,7 +2,8 @@
 
 Each attack runs against the leader of a group of real processes, from a process of its own: a stranger, or a program
 whose token allows it to write. Meanwhile another program reads and writes. For each attack: the 99th percentile of its
-calls in milliseconds, how many calls failed, how much memory the leader took more at most, and whether it still leads.
+calls in milliseconds (the median and the worst of three rounds), how many calls failed, how much memory the leader took
+more at most, how many requests it answered, and whether it still leads.
 `python -m tests.measure.attacks ATTACK HOST:PORT` only attacks, until it is killed. The token is in SHARDKV_TOKEN.
 """
 
@@ -13,8 +14,10 @@ import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from time import perf_counter
+from typing import NamedTuple
 
 import trio
 
@@ -24,17 +27,23 @@ from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.address import Address, parse_address
+from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Hello, Kind, encode_batch, encode_request, frame
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.peer_calls import controller_client, network, peer_status
 from shardkv.tools.settings import new_token
 
-SECONDS = 5.0
+SECONDS = 4.0
+ROUNDS = 3
+START_S = 1.0
+"""How long the attacker needs to start."""
 BIG = 1 << 20
 """Bytes of the largest value."""
 SLOW_S = 0.05
 CONNECTIONS = 40
+CALM_CLIENTS = 3
+"""Without an attack a leader has at most so many clients: the controller, and this program."""
 
 
 class Attacker:
@@ -145,8 +154,20 @@ class Attacker:
         """A program: thousands of puts at once, on forty connections."""
         await self.flood(requests(Method.WRITE, [0, 0, 0, 0, encode_command(Put(b"key", b"value", None))]), CONNECTIONS)
 
+    async def one_writer(self) -> None:
+        """For comparison, not an attack: a program that makes one put after another."""
+        put = encode_request(1, Method.WRITE, [0, 0, 0, 0, encode_command(Put(b"key", b"value", None))])
+
+        async def send(stream: trio.abc.Stream) -> None:
+            await stream.send_all(*encode_batch([put]))
+            while await stream.receive_some(BIG):
+                await stream.send_all(*encode_batch([put]))
+
+        await self.again(send, known=True)
+
 
 ATTACKS = [
+    "one_writer",
     "nonsense",
     "silence",
     "empty_arrays",
@@ -192,6 +213,59 @@ async def attack_from_outside(name: str, address: str, token: Token) -> None:
     await trio.run_process(words, env={**os.environ, "SHARDKV_TOKEN": token.text})
 
 
+class Round(NamedTuple):
+    """What was seen during one attack. `answered` counts the requests of all programs, per second."""
+
+    p99_ms: float
+    failed: int
+    more_mib: float
+    answered: float
+    leads: bool
+
+
+async def one_round(
+    cluster: LocalCluster, rpc: RpcClient, name: str, tokens: tuple[Token, Token], seconds: float
+) -> Round:
+    """Attack the leader with the first token, while a program with the second one reads and writes."""
+    leader = await cluster.leader(1)
+    pid, address = cluster.process(leader).pid(), cluster.address(leader)
+    assert pid is not None
+    memory = [memory_mib(pid)]
+
+    async def watch() -> None:
+        while True:
+            memory.append(memory_mib(pid))
+            await trio.sleep(SLOW_S)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        if name != "nobody":
+            nursery.start_soon(attack_from_outside, name, address, tokens[0])
+            await others(cluster.manifest.controllers, tokens[1].text, START_S)
+        before = await peer_status(rpc, address, 10)
+        p99_ms, failed = await others(cluster.manifest.controllers, tokens[1].text, seconds)
+        after = await peer_status(rpc, address, 10)
+        nursery.cancel_scope.cancel()
+    assert before is not None and after is not None, "the leader does not answer"
+    while (status := await peer_status(rpc, address, 10)) and status["port"]["clients"] > CALM_CLIENTS:
+        await trio.sleep(0.2)  # the leader still works on what the attacker has sent
+    await trio.sleep(0.5)
+    answered = (after["port"]["answered"] - before["port"]["answered"]) / seconds
+    return Round(p99_ms, failed, max(memory) - memory[0], answered, after["role"] == "leader")
+
+
+def show(rounds: dict[str, list[Round]]) -> None:
+    """A line for each attack."""
+    calm_ms = median(one.p99_ms for one in rounds["nobody"])
+    print(f"{'':16}{'p99 ms':>8}{'ratio':>7}{'worst':>7}{'failed':>8}{'MiB more':>10}{'answers/s':>11}  leads")
+    for name, found in rounds.items():
+        p99, failed, more, answered, leads = zip(*found, strict=True)
+        times = f"{median(p99):8.1f}{median(p99) / calm_ms:7.1f}{max(p99):7.1f}"
+        print(
+            f"{name:16}{times}{sum(failed):8}{max(more):10.0f}{median(answered):11.0f}  {'yes' if all(leads) else 'no'}"
+        )
+
+
 async def measure(folder: Path, seconds: float, attacks: list[str]) -> None:
     """Start a cluster, attack it, print the table, end it."""
     cluster = LocalCluster(folder)
@@ -208,31 +282,11 @@ async def measure(folder: Path, seconds: float, attacks: list[str]) -> None:
                 await kv.put("big", os.urandom(BIG - 1000))
                 await kv.put_many({f"row {n}": b"value" for n in range(5000)})
             await trio.sleep(3)
-            print(f"{'':16}{'p99 ms':>8}{'failed':>8}{'MiB more':>10}  leads")
-            for name in ("nobody", *attacks):
-                leader = await cluster.leader(1)
-                pid = cluster.process(leader).pid()
-                assert pid is not None
-                before = peak = memory_mib(pid)
-                p99 = failed = 0.0
-                async with trio.open_nursery() as nursery:
-                    if name != "nobody":
-                        nursery.start_soon(attack_from_outside, name, cluster.address(leader), program)
-                    await trio.sleep(1.5)
-
-                    async def watch(pid: int = pid) -> None:
-                        nonlocal peak
-                        while True:
-                            peak = max(peak, memory_mib(pid))
-                            await trio.sleep(SLOW_S)
-
-                    nursery.start_soon(watch)
-                    p99, failed = await others(manifest.controllers, other.text, seconds)
-                    nursery.cancel_scope.cancel()
-                status = await peer_status(rpc, cluster.address(leader), 10)
-                leads = status is not None and status["role"] == "leader"
-                print(f"{name:16}{p99:8.1f}{failed:8.0f}{peak - before:10.0f}  {'yes' if leads else 'no'}", flush=True)
-                await trio.sleep(2)
+            rounds: dict[str, list[Round]] = {name: [] for name in ("nobody", *attacks)}
+            for _ in range(ROUNDS):
+                for name, found in rounds.items():
+                    found.append(await one_round(cluster, rpc, name, (program, other), seconds))
+            show(rounds)
     finally:
         with trio.CancelScope(shield=True):
             await cluster.kill_all()

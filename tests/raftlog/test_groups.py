@@ -16,7 +16,9 @@ from shardkv.client import Client, make_group_client
 from shardkv.errors import Unavailable
 from shardkv.group_caller import FIRST_LATE_S
 from shardkv.kv_machine import KvMachine
+from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.net.sim import SimRequest
@@ -146,6 +148,49 @@ def test_long_reads_leave_the_turn_after_a_few_milliseconds() -> None:
         await trio.sleep(0.5)
         assert len(told) == 2 * SLICE
         assert max(turns) <= SLICE_S + 0.003
+
+    simulate(body)
+
+
+def test_a_write_does_not_wait_for_a_long_read_before_each_of_its_turns() -> None:
+    async def body(world: SimWorld) -> None:
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        node = group.peers[await group.wait_leader()].node
+        await trio.sleep(0.5)
+        clock, pages = node.clock, list[None]()
+        node.clock = lambda: clock() + 0.003 * len(pages)
+        node.submit(plain(encode_command(Put(b"k", b"v"))), lambda outcome: None)
+        for _ in range(3):
+            node.when_readable(lambda view: pages.append(None), lambda none: None, anywhere=True)
+        node._turn()
+        node._turn()
+        assert len(pages) == 1
+        node.clock = lambda: clock() + 0.003 * len(pages) + 0.0031
+        node._turn()
+        assert len(pages) == 2, "long reads get their half, also if the write is never committed"
+        node.close()
+        assert len(pages) == 3
+
+    simulate(body)
+
+
+def test_an_idle_group_compacts_what_it_could_not_compact_before() -> None:
+    """The last flush ends during a compaction, and no later one asks for the next compaction."""
+
+    async def body(world: SimWorld) -> None:
+        group = SimGroup(world, 0, 1, KvMachine, limits=NodeLimits(log_bytes=1000, keep_bytes=0))
+        group.start()
+        node, kv = group.peers[await group.wait_leader()].node, client(world, group)
+        held: list[Callable[[], object]] = []
+        node.maintenance.before_compaction = lambda index, go: go() if held else held.append(go)
+        for _ in range(10):
+            await kv.put("k", bytes(500))
+        await trio.sleep(10)
+        assert node.status().log_bytes > 5000
+        held[0]()
+        await trio.sleep(10)
+        assert node.status().log_bytes <= 1000
 
     simulate(body)
 

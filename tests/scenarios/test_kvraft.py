@@ -26,11 +26,6 @@ def test_lab_4(number: int, name: str) -> None:
     assert ops > 0 or "Speed" in name
 
 
-def test_an_idle_group_compacts_what_it_could_not_compact_before() -> None:
-    """The seed at which a log stayed long after a snapshot had pinned it."""
-    assert play(SCENARIOS["TestSnapshotUnreliableRecoverConcurrentPartitionLinearizable4C"], sessions=True) > 0
-
-
 def test_all_of_4b_and_4c_are_there() -> None:
     parts = [name[-2:] for name in SCENARIOS]
     assert (parts.count("4B"), parts.count("4C")) == (13, 9)

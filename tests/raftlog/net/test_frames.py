@@ -184,6 +184,7 @@ def test_a_long_frame_is_decoded_in_parts(requests: list[tuple[int, int, list[An
     parts = [decode_requests(part) for part in in_parts(body, part_bytes)]
     assert [request for part in parts for request in part] == requests
     if len(body) > part_bytes:
+        assert [decode_requests(part) for part in in_parts(body, part_bytes, 1)] == [[request] for request in requests]
         for damaged in (body + b"\0", body[:-1]):
             with pytest.raises(CodecError):
                 for part in in_parts(damaged, part_bytes):

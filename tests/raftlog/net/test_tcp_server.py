@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ from shardkv.raftlog.net.frames import (
     frame,
 )
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_server import SHARED_REQUESTS, ServerLimits, TcpServer, _Share
+from shardkv.raftlog.net.tcp_server import PAUSE_S, ServerLimits, TcpServer, _Share
 from shardkv.raftlog.net.tls import Stream
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld
 
@@ -76,7 +76,7 @@ async def greeted(world: TcpWorld, hello: Hello) -> tuple[trio.SocketStream, Wel
     return stream, decode_welcome(bodies[0])
 
 
-async def ended(stream: trio.SocketStream) -> None:
+async def ended(stream: Stream) -> None:
     """Until the other side closes."""
     try:
         while await stream.receive_some(4096):
@@ -233,7 +233,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
             await trio.lowlevel.checkpoint()
 
     async def main() -> None:
-        share = _Share(0.001)
+        share = _Share(ServerLimits())
         with trio.move_on_after(6):
             async with trio.open_nursery() as nursery:
                 for _ in range(40):
@@ -243,12 +243,31 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
     assert 900 < len(served) <= 2001 and len(set(served)) == len(served)
 
 
-async def test_a_program_with_many_connections_does_not_keep_out_another() -> None:
-    greedy, modest = (Token(bytes([number]) * 32) for number in (1, 2))
+async def test_work_after_a_request_was_taken_counts_for_its_token(autojump_clock: trio.testing.MockClock) -> None:
+    """To decode a put is a tenth of its work. Once only that was counted, and a token could take nearly all the time."""
+    share = _Share(ServerLimits(turn_requests=4), worked_s=trio.current_time)
+    share.unanswered = 4
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(share.wait, lambda: True)
+        await trio.sleep(0.03)
+        share.unanswered = 0
+    assert trio.current_time() == pytest.approx(0.06, abs=0.003)
+
+
+GREEDY, MODEST = (Token(bytes([number]) * 32) for number in (1, 2))
+
+
+def calls(method: int, count: int = 1, *args: object) -> bytes:
+    """Requests, as frames."""
+    return b"".join(encode_batch([encode_request(number, method, [*args]) for number in range(1, count + 1)]))
+
+
+@asynccontextmanager
+async def shared_port(limits: ServerLimits) -> AsyncIterator[tuple[Callable[[Token], Awaitable[Stream]], Requests]]:
+    """A port for two programs: a function that connects with a token, and the requests, which are kept unanswered."""
     requests = Requests(answer=None)
-    access = Access({greedy.verifier: Role.WRITE, modest.verifier: Role.WRITE})
-    server = TcpServer(CLUSTER, GID, 0, requests, access=access)
-    flood = b"".join(encode_batch([encode_request(number, 5, []) for number in range(1, 301)]))
+    access = Access({GREEDY.verifier: Role.WRITE, MODEST.verifier: Role.WRITE})
+    server = TcpServer(CLUSTER, GID, 0, requests, access=access, limits=limits)
     with trio.fail_after(LIMIT_S):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
             address = await nursery.start(server.serve, ("127.0.0.1", 0))
@@ -258,20 +277,53 @@ async def test_a_program_with_many_connections_does_not_keep_out_another() -> No
                 stack.push_async_callback(stream.aclose)
                 return stream
 
-            other = await connection(modest)
-            await other.send_all(b"".join(encode_batch([encode_request(1, 6, [])])))
-            await requests.wait_count(1)
-            for _ in range(10):
-                await (await connection(greedy)).send_all(flood)
-            await requests.wait_count(1 + SHARED_REQUESTS)
-            await other.send_all(b"".join(encode_batch([encode_request(2, 6, [])])))
-            await requests.wait_count(2 + SHARED_REQUESTS)
-            assert [request.method for request in requests.taken].count(6) == 2
-            requests.answer = lambda request: None
-            for request in tuple(requests.taken):
-                request.reply(None)
-            await requests.wait_count(2 + 10 * 300)
+            yield connection, requests
             nursery.cancel_scope.cancel()
+
+
+async def test_a_program_with_many_connections_does_not_keep_out_another() -> None:
+    async with shared_port(ServerLimits(turn_requests=50)) as (connection, requests):
+        other = await connection(MODEST)
+        await other.send_all(calls(6))
+        await requests.wait_count(1)
+        for _ in range(10):
+            await (await connection(GREEDY)).send_all(calls(5, 300))
+        await requests.wait_count(1 + 50)
+        await other.send_all(calls(6))
+        await requests.wait_count(2 + 50)
+        assert [request.method for request in requests.taken].count(6) == 2
+        requests.answer = lambda request: None
+        for request in tuple(requests.taken):
+            request.reply(None)
+        await requests.wait_count(2 + 10 * 300)
+
+
+async def test_a_token_waits_after_a_fault_and_others_do_not(mock_clock: trio.testing.MockClock) -> None:
+    async with shared_port(ServerLimits(turn_ms=50)) as (connection, requests):
+        other, first, second = await connection(MODEST), await connection(GREEDY), await connection(GREEDY)
+        await other.send_all(calls(6))
+        await requests.wait_count(1)
+        await first.send_all(frame(b"nonsense"))
+        await ended(first)
+        await second.send_all(calls(5))
+        await other.send_all(calls(6))
+        await requests.wait_count(2)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        assert [request.method for request in requests.taken] == [6, 6]
+        mock_clock.jump(2 * PAUSE_S)
+        await requests.wait_count(3)
+
+
+async def test_unfinished_requests_of_one_token_do_not_disconnect_another() -> None:
+    async with shared_port(ServerLimits(arriving_bytes_max=3 << 20)) as (connection, requests):
+        honest, long = await connection(MODEST), calls(6, 1, bytes(1 << 20))
+        held = [await connection(GREEDY) for _ in range(2)]
+        for stream in (honest, *held):
+            await stream.send_all(long[:100])
+            await trio.testing.wait_all_tasks_blocked(0.01)
+        await ended(held[0])
+        await honest.send_all(long[100:])
+        await requests.wait_count(1)
 
 
 async def test_who_says_nothing_keeps_nobody_out() -> None:
