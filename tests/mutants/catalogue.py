@@ -448,6 +448,24 @@ CONTROLLERS = (
         ),
     ),
     Mutant(
+        "copied-again-without-a-pause",
+        "our own: a shard with a wrong hash was copied for ever",
+        "a controller copies a shard again at once, however often the target refuses it",
+        (Edit("shardkv.ctrler.moves", "        if count >= COPIES_AT_ONCE:\n", "        if False:\n"),),
+    ),
+    Mutant(
+        "a-restored-cluster-keeps-addresses",
+        "our own: a cluster that was restored from exports wrote into the old one",
+        "controllers use the addresses that their state has from another cluster",
+        (
+            Edit(
+                "shardkv.ctrler.config_store",
+                "    return found if written_in == cluster else {}\n",
+                "    return found\n",
+            ),
+        ),
+    ),
+    Mutant(
         "cancelled-without-asking",
         "our own: scenarios of a cancel at any moment",
         "a cancelled change gives a shard back to its old group though the new one may serve it",

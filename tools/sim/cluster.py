@@ -8,8 +8,10 @@ only stores the configuration, and controllers run on hosts of clients, as in th
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
 from typing import Any
 
 from shardkv.client import Client, make_client, make_group_client
@@ -119,7 +121,8 @@ class SimCluster:
         self.groups: dict[int, SimGroup] = {}
         self.listed: dict[int, tuple[str, ...]] = {}
         """Wrong addresses of groups: old ones, or ones that now belong to another group."""
-        self._clients = 0
+        self.id = b""
+        self._hosts = count(1)
         self.store: SimGroup | SimKvServer
         if store == "kvsrv":
             self.store = SimKvServer(world)
@@ -143,6 +146,7 @@ class SimCluster:
             shards=self.shards,
             wall_ms=partial(self.world.wall_ms, alive.host.name),
             page_bytes=self.page_bytes,
+            cluster=self.id,
         )
         server.extra = lambda request: None if service.on_request(request) else request.reply([12, "unknown"])
         alive.tasks.append(service.run)
@@ -190,14 +194,23 @@ class SimCluster:
         group.start()
         return group
 
+    def start_copy(self, name: str) -> SimCluster:
+        """Start a cluster with another id on other hosts, from copies of the disks of the peers that are up. Its
+        controllers must be told the addresses of its groups."""
+        new = copy(self)
+        new.id, new.listed = name.encode(), {}
+        new.store = self.group(0).start_copy(name, KvMachine, new._serve if self.service else None)
+        machine = partial(GroupMachine, self.shards)
+        new.groups = {gid: group.start_copy(name, machine) for gid, group in self.groups.items() if group.peers}
+        return new
+
     def servers(self, gid: int) -> tuple[str, ...]:
         """The addresses of a group that the controllers are told."""
         return self.listed.get(gid) or self.group(gid).addresses
 
     def client_host(self, kind: str = "client") -> SimHost:
         """Start a new host for a client."""
-        self._clients += 1
-        return self.world.host(f"{kind}-{self._clients}")
+        return self.world.host(f"{kind}-{next(self._hosts)}")
 
     def controller(self) -> SimController:
         """A controller on a new host of a client, as in the labs."""
@@ -212,6 +225,7 @@ class SimCluster:
             shards=self.shards,
             wall_ms=partial(self.world.wall_ms, host.name),
             page_bytes=self.page_bytes,
+            cluster=self.id,
         )
         return SimController(host, controller)
 
@@ -236,7 +250,7 @@ class SimCluster:
         if own_controller is False or (own_controller is None and self.service):
             return make_client(rpc, self.store.addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
         store = RemoteStore(make_group_client(rpc, self.store.addresses, rng=rng))
-        reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self.shards)
+        reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self.shards, cluster=self.id)
 
         async def query() -> Routing:
             return await reader.query()

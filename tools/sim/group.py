@@ -172,6 +172,7 @@ class SimGroup:
         self.incarnations = {m.id: m.incarnation for m in self.membership.voters}
         self.peers: dict[int, SimPeer] = {}
         self._made: set[str] = set()
+        self._watched = True
         self.died: list[tuple[int, BaseException]] = []
         self.damaged: set[int] = set()
         """Peers whose `state/` was found damaged while they ran. They start with an empty one."""
@@ -204,6 +205,23 @@ class SimGroup:
             self.world.watch.emptied(self.gid, peer)
         self._start(peer, new=True)
 
+    def start_copy(
+        self,
+        name: str,
+        machine: Callable[[], StateMachine],
+        service: Callable[[SimGroup, int, SimPeer], Any] | None = None,
+    ) -> SimGroup:
+        """Start another group, from copies of the disks of the peers that are up. The names of its hosts end with
+        `name`. The world's `watch` does not check it, because it has the same number as this one."""
+        new = SimGroup(self.world, self.gid, len(self.names), machine, config=self.config, service=service)
+        new.names = {peer: f"{old}-{name}" for peer, old in self.names.items()}
+        new.incarnations, new.sessions_max, new._watched = dict(self.incarnations), self.sessions_max, False
+        for peer in sorted(self.peers):
+            for kind in ("log", "state"):
+                self.world.disks[new.names[peer], kind] = self.world.disks[self.names[peer], kind].copy()
+            new.start(peer)
+        return new
+
     def _start(self, peer: int, *, new: bool = False) -> None:
         world, name = self.world, self.names[peer]
         host = world.host(name)
@@ -230,7 +248,7 @@ class SimGroup:
         state = world.writer(host, "state", state_disk, fatal)
         rsm = Rsm(machine, state, sessions_max=self.sessions_max)
         rng = world.rng("election", name, initial.boot)
-        make = RaftCore if world.watch is None else world.watch.core_of(self.gid, log_disk, clock)
+        make = world.watch.core_of(self.gid, log_disk, clock) if world.watch and self._watched else RaftCore
         core = make(peer, self.config, initial, rng, clock())
         transport = world.net.transport(host, self.gid, self.names)
         node = SimNode(

@@ -15,7 +15,7 @@ from typing import Any
 from shardkv import versioned
 from shardkv.group_machine import GroupMachine
 from shardkv.kv_machine import VersionedMachine
-from shardkv.protocol import Code, Delete, Expire, Put, Transact, decode_command
+from shardkv.protocol import Code, Delete, Expire, InstallChunk, Put, Transact, decode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
@@ -23,6 +23,8 @@ from shardkv.raftlog.types import LogId
 from shardkv.shards import State, scope_of
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
+
+RIGHT_VALUE = b"the right value"
 
 
 class LedgerBroken(AssertionError):
@@ -45,6 +47,10 @@ class Ledger:
         """(group, applied position) -> the state hash at that position."""
         self.times: dict[tuple[int, int], int] = {}
         """(group, log index) -> the group's time there."""
+        self.copies: set[tuple[int, bytes]] = set()
+        """(group, scope) of each copy of a shard that was begun with `wrong_pages`."""
+        self.wrong_pages = False
+        """While this is set, the sources of moves send another value instead of `RIGHT_VALUE`."""
         self.replicas = 0
         self._first: dict[int, tuple[int, int]] = {}
         """For each group, the highest log index that one of its peers has applied, and which peer was the first."""
@@ -120,6 +126,15 @@ class WatchedMachine(GroupMachine):
                 self._ledger.wrote(self._gid, position, found.key, found.value, body[1])
         elif not isinstance(found, Delete | Transact | Expire):
             self._ledger.applied(self._gid, position, self._replica, lambda: served_by(self, txn))
+            if self._ledger.wrong_pages and isinstance(found, InstallChunk):
+                self._ledger.copies.add((self._gid, scope_of(found.shard, self.record(txn, found.shard))))
+        return reply
+
+    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+        """See `GroupMachine.read_shard` and `Ledger.wrong_pages`."""
+        reply = super().read_shard(txn, shard, num, after, max_bytes)
+        if self._ledger.wrong_pages and reply[0] == Code.OK:
+            reply[2] = reply[2].replace(RIGHT_VALUE, RIGHT_VALUE.upper())
         return reply
 
 

@@ -38,6 +38,7 @@ from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate, sub_rng
 from shardkv.tools.swarm.changes import Changer
 from shardkv.tools.swarm.clients import Liar, SwarmClient, crowd, key_name, value_of
+from shardkv.tools.swarm.drills import DRILLS, Scene
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.swarm.nemesis import Nemesis
@@ -52,6 +53,7 @@ CONVERGE_S = 40.0
 """How long it may take until everything works again ..."""
 COMMITS = 200
 """... plus the time of so many commits. Shards move in small pages, and on slow disks each page takes 0.4 s."""
+DRILL_SHARE = 0.7
 CPU_MAX_S = 300.0
 """If a seed needs more processor time than this, its virtual time has stopped, and it would never end."""
 
@@ -210,6 +212,7 @@ class Run:
                 await self._begin()
                 await self._safety()
                 await self._liveness()
+                await self._drill()
                 self._check_end()
         finally:
             self._account()
@@ -300,6 +303,21 @@ class Run:
                 if isinstance(peer.machine, VersionedMachine):
                     wrong = list(wrong_contents(peer.machine, peer.node.view))
                     self._require(not wrong, f"peer {number} of group {group.gid}: {wrong}")
+
+    async def _drill(self) -> None:
+        """Some worlds end with a drill. Those in which a disk may be nearly full do not."""
+        rng = self.world.rng("drill")
+        if self.shape.returning or self.shape.full_leaders or rng.random() >= DRILL_SHARE:
+            return
+        name = rng.choice(list(DRILLS))
+        alive = sorted(self.cluster.groups.keys() - self.nemesis.gone)
+        scene = Scene(self.cluster, self.cluster.controller().controller, self.ledger, alive, rng)
+
+        async def drill() -> None:
+            if await DRILLS[name](scene):
+                self.nemesis.mark(name)
+
+        await self._in_time(name, drill)
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]

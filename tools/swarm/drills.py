@@ -1,0 +1,135 @@
+"""Drills: rare events that random faults hardly ever bring about. Some worlds end with one.
+
+A drill begins when the cluster works again, with whatever the faults have left of it. It returns whether it was possible
+in this world.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from random import Random
+
+import trio
+
+from shardkv.config import shard_of
+from shardkv.ctrler.controller import Controller, server_names
+from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger
+
+WRONG_PAGES_S = 3.0
+"""For how long a source goes on sending wrong pages after the first copy was refused."""
+COPIES_MAX = 12
+"""More copies in this time are too many. A controller that pauses makes four, and two may be at work."""
+
+
+async def _create(cluster: SimCluster, key: str) -> None:
+    """Write a key once. Where shards remember few sessions, the first attempt may end with `Maybe`."""
+    client = cluster.client()
+    while not await _has(cluster, key):
+        with suppress(Maybe, VersionMismatch):
+            await client.put(key, RIGHT_VALUE, 0)
+
+
+async def _has(cluster: SimCluster, key: str) -> bool:
+    try:
+        return (await cluster.client().get(key)).value == RIGHT_VALUE
+    except NoKey:
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """What a drill works with. `alive` are the shard groups that are not lost."""
+
+    cluster: SimCluster
+    controller: Controller
+    ledger: Ledger
+    alive: list[int]
+    rng: Random
+
+    async def prepare_move(self) -> tuple[int, int] | None:
+        """A shard that has a row, and a group that it can move to. None if there is no such group."""
+        config, _ = await self.controller.current()
+        shard = shard_of(b"drill", len(config.shards))
+        targets = [gid for gid in self.alive if gid in config.groups and gid != config.shards[shard]]
+        if not targets:
+            return None
+        await _create(self.cluster, "drill")
+        return shard, self.rng.choice(targets)
+
+
+async def copy_wrong_pages(scene: Scene) -> bool:
+    """The source of a shard sends wrong rows for a while. The target must refuse them, and the controller must pause."""
+    move, ledger = await scene.prepare_move(), scene.ledger
+    if move is None:
+        return False
+    ledger.wrong_pages = True
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scene.controller.move, *move)
+        while len(ledger.copies) < 2:
+            await trio.sleep(0.05)
+        await trio.sleep(WRONG_PAGES_S)
+        assert len(ledger.copies) <= COPIES_MAX, f"a shard was copied {len(ledger.copies)} times in {WRONG_PAGES_S} s"
+        ledger.wrong_pages = False
+    assert await _has(scene.cluster, "drill"), "a wrong row was installed"
+    return True
+
+
+async def cancel_a_waiting_change(scene: Scene) -> bool:
+    """A change waits for a group that is down. Another controller cancels it, and the first one must notice."""
+    move = await scene.prepare_move()
+    if move is None:
+        return False
+    target, other = scene.cluster.group(move[1]), scene.cluster.controller().controller
+    up = sorted(target.peers)
+    target.crash()
+
+    async def cancel() -> None:
+        while (await other.read_state()).running is None:
+            await trio.sleep(0.05)
+        await trio.sleep(scene.rng.uniform(0.0, 2.0))
+        await other.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cancel)
+        with suppress(Refused):
+            await scene.controller.move(*move)
+    assert await _has(scene.cluster, "drill")
+    target.start(*up)
+    return True
+
+
+async def restore_beside(scene: Scene) -> bool:
+    """Start a second cluster from copies of the disks. It must have the last write, and never write into the first one.
+
+    No simulated server refuses a caller from the other cluster. Real servers do, as a second defence.
+    """
+    old = scene.cluster
+    if not isinstance(old.store, SimGroup):
+        return False
+    await _create(old, "drill")
+    new = old.start_copy("restored")
+    for group in new.raft_groups():
+        await group.wait_leader(float("inf"))
+    with suppress(KvError):  # its controllers do not know yet where its groups are
+        await new.client(deadline_s=1.0).put("drill restored", RIGHT_VALUE, 0)
+    controller = new.controller().controller
+    for gid, group in new.groups.items():
+        await controller.report(gid, dict(zip(server_names(gid, len(group.names)), group.addresses, strict=True)))
+    assert await _has(new, "drill"), "the restored cluster has lost a write"
+    await _create(new, "drill restored")
+    assert not await _has(old, "drill restored"), "the restored cluster wrote into the old one"
+    for group in new.raft_groups():
+        group.crash()
+    return True
+
+
+DRILLS: dict[str, Callable[[Scene], Awaitable[bool]]] = {
+    "a shard is copied with wrong pages": copy_wrong_pages,
+    "a waiting change is cancelled": cancel_a_waiting_change,
+    "a restored cluster runs beside the old one": restore_beside,
+}
