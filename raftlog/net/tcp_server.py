@@ -80,7 +80,8 @@ class ServerLimits:
     turn_requests: int = 64
     """How many requests of one token it takes in that turn. With fewer, others wait less and a busy token gets less done."""
     clients_max: int = 896
-    """The most clients. It is lower than `connections_max`, so there is always room for peers."""
+    """The most clients. It is lower than `connections_max`, so there is always room for peers. A sixteenth of the
+    places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
     connections_max: int = 960
     """The most connections, of clients and peers. For each further one, the oldest connection that has not proved who
     it is is closed. Most systems allow a process 1024 open files."""
@@ -88,11 +89,11 @@ class ServerLimits:
     """Unanswered requests of one client."""
     outstanding_bytes_max: int = 8 << 20
     """Bytes of the unanswered requests of one client."""
-    outstanding_all_max: int = 256 << 20
+    outstanding_all_max: int = 64 << 20
     """Bytes of the unanswered requests of all clients. Every client may always have one request."""
     unread_pause_bytes: int = 4 << 20
     """Bytes of replies that one client has not read."""
-    unread_all_max: int = 256 << 20
+    unread_all_max: int = 32 << 20
     """Bytes of replies that all clients together have not read. A client with less than `LARGE_BYTES` need not wait."""
     unread_bytes_max: int = 64 << 20
     """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
@@ -102,6 +103,8 @@ class ServerLimits:
     limit, the token with the most such bytes loses the client whose request began first."""
     arriving_s: float = 60.0
     """How long a request may take to arrive completely."""
+    idle_s: float = 600.0
+    """A client that sends nothing for this long, and waits for nothing, is disconnected. Its next call connects again."""
     silence_s: float = 30.0
     """A client or peer that reads nothing for this long is disconnected."""
 
@@ -204,6 +207,7 @@ class _Client:
         self.outbox = Outbox(limits.unread_bytes_max)
         self.outstanding = 0
         self.outstanding_bytes = 0
+        self.heard_at = trio.current_time()
         self.closed = False
         self._left = False
         self._postponed: list[Callable[[], None]] = []
@@ -406,6 +410,7 @@ class TcpServer:
         self._open = self.counts.open
         self._unknown: dict[trio.CancelScope, None] = {}
         self._arriving: dict[_Client, int] = {}
+        self._tls_queue = trio.Lock()
         self._say_at_work_from = 0.0
         self._shares: dict[bytes, _Share] = {}
         self._last_served: bytes | None = None
@@ -421,7 +426,17 @@ class TcpServer:
         task_status.started((address[0], port))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._flush_answers)
+            nursery.start_soon(self._close_idle)
             await trio.serve_listeners(self._connection, listeners)
+
+    async def _close_idle(self) -> None:
+        while True:
+            await trio.sleep(self._limits.idle_s / 10)
+            since = trio.current_time() - self._limits.idle_s
+            for client in self._open:
+                if client.heard_at <= since and not client.outstanding and not client.outbox.size_bytes:
+                    self.counts.cut["idle"] += 1
+                    client.limit_time(since)
 
     def _note_answered(self, client: _Client, size: int) -> None:
         self._answered[client] = None
@@ -533,7 +548,7 @@ class TcpServer:
                 raise FrameError("it wants TLS, and this server has no certificate")
             stream = self._certificate.serve(raw)
             try:
-                await stream.shake_hands()
+                await stream.shake_hands(self._tls_queue)
             except ConnectionError as error:
                 raise FrameError(str(error)) from error
             return stream
@@ -612,14 +627,21 @@ class TcpServer:
             return Answer.WRONG_SERVER, f"this is a server of group {self._gid}, not of group {hello.gid}"
         if hello.kind is Kind.PEER and hello.to != self._me:
             return Answer.WRONG_SERVER, f"this is peer {self._me} of group {self._gid}, not peer {hello.to}"
-        reason = self._reason_against_client(hello) if hello.kind is Kind.CLIENT else self._reason_against_member(hello)
+        reason = (
+            self._reason_against_client(hello, role)
+            if hello.kind is Kind.CLIENT
+            else self._reason_against_member(hello)
+        )
         return (Answer.REFUSED, reason) if reason else (Answer.WELCOME, "")
 
-    def _reason_against_client(self, hello: Hello) -> str:
+    def _reason_against_client(self, hello: Hello, role: Role) -> str:
         if hello.gid is None and self._about_peer is None:
             return "the caller does not say which group it means"
-        if self.clients >= self._limits.clients_max:
-            return f"there are {self.clients} clients, at most {self._limits.clients_max}"
+        places = self._limits.clients_max
+        if role < Role.ADMIN:
+            places -= places // 16
+        if self.clients >= places:
+            return f"there are {self.clients} clients, at most {places}"
         same, most = sum(client.token == hello.token for client in self._open), self._limits.clients_of_token_max
         return f"there are {same} clients with this token, at most {most}" if hello.token and same >= most else ""
 
@@ -657,7 +679,7 @@ class TcpServer:
         sink: RequestSink | None,
     ) -> None:
         assert sink is not None
-        if reason := self._reason_against_client(hello):  # others may have come in since the handshake
+        if reason := self._reason_against_client(hello, role):  # others may have come in since the handshake
             raise FrameError(reason)
         self.clients += 1
         try:
@@ -726,7 +748,7 @@ class TcpServer:
     ) -> Iterator[tuple[list[_TcpRequest], bool]]:
         """The requests in `data`, in batches, and whether there are more. The last batch may be empty. If there are
         `others`, a batch takes about a millisecond. Raises `CodecError`."""
-        now = trio.current_time()
+        now = client.heard_at = trio.current_time()
         bodies = deframer.feed(data)
         self._note_arriving(client, deframer.wanted, another=bool(bodies))
         # All clients together must leave time for the peers, whose messages wait for the end of this pass.

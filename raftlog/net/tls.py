@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 import ssl
+from contextlib import nullcontext
 from functools import cache
 from hashlib import sha256
 from ipaddress import IPv6Address, ip_address
@@ -36,12 +37,17 @@ class TlsStream(trio.abc.AsyncResource):
         server = context.protocol is ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
 
-    async def shake_hands(self) -> None:
-        """Do the TLS handshake. Must be called first. Raises `ConnectionError`."""
+    async def shake_hands(self, queue: trio.Lock | None = None) -> None:
+        """Do the TLS handshake. Must be called first. Raises `ConnectionError`.
+
+        A step takes up to 2 ms. Of the handshakes with the same `queue`, only one makes a step in a pass of the event
+        loop. Otherwise hundreds of strangers could stop a leader for so long that another one is elected.
+        """
         ready = False
         while not ready:
             try:
-                self._tls.do_handshake()
+                async with queue if queue is not None and self._incoming.pending else nullcontext():
+                    self._tls.do_handshake()
                 ready = True
             except ssl.SSLWantReadError:
                 pass

@@ -254,7 +254,7 @@ async def test_work_after_a_request_was_taken_counts_for_its_token(autojump_cloc
     assert trio.current_time() == pytest.approx(0.06, abs=0.003)
 
 
-GREEDY, MODEST = (Token(bytes([number]) * 32) for number in (1, 2))
+GREEDY, MODEST, OPERATOR = (Token(bytes([number]) * 32) for number in (1, 2, 3))
 
 
 def calls(method: int, count: int = 1, *args: object) -> bytes:
@@ -266,7 +266,7 @@ def calls(method: int, count: int = 1, *args: object) -> bytes:
 async def shared_port(limits: ServerLimits) -> AsyncIterator[tuple[Callable[[Token], Awaitable[Stream]], Requests]]:
     """A port for two programs: a function that connects with a token, and the requests, which are kept unanswered."""
     requests = Requests(answer=None)
-    access = Access({GREEDY.verifier: Role.WRITE, MODEST.verifier: Role.WRITE})
+    access = Access({GREEDY.verifier: Role.WRITE, MODEST.verifier: Role.WRITE, OPERATOR.verifier: Role.ADMIN})
     server = TcpServer(CLUSTER, GID, 0, requests, access=access, limits=limits)
     with trio.fail_after(LIMIT_S):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
@@ -324,6 +324,30 @@ async def test_unfinished_requests_of_one_token_do_not_disconnect_another() -> N
         await ended(held[0])
         await honest.send_all(long[100:])
         await requests.wait_count(1)
+
+
+async def test_programs_cannot_take_the_last_places_from_the_operator() -> None:
+    async with shared_port(ServerLimits(clients_max=16)) as (connection, requests):
+        for number in range(15):
+            await (await connection(GREEDY)).send_all(calls(5))
+            await requests.wait_count(number + 1)
+        with pytest.raises(tcp_link.HandshakeRefused, match="at most 15"):
+            await connection(MODEST)
+        await (await connection(OPERATOR)).send_all(calls(6))
+        await requests.wait_count(16)
+
+
+async def test_an_idle_client_is_disconnected_unless_it_waits(mock_clock: trio.testing.MockClock) -> None:
+    async with port(ServerLimits(idle_s=1)) as (world, requests, _):
+        (idle, _), (waiting, _) = await call(world, CLIENT), await call(world, CLIENT)
+        await waiting.send_all(calls(5))
+        await requests.wait_count(1)
+        mock_clock.jump(1.5)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        assert world.servers[0].counts.cut == {"idle": 1}
+        await ended(idle)
+        requests.taken[0].reply(None)
+        assert await waiting.receive_some(100)
 
 
 async def test_who_says_nothing_keeps_nobody_out() -> None:

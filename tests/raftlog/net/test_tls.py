@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import ssl
+from contextlib import AsyncExitStack
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -62,6 +66,27 @@ class Between:
         except trio.BrokenResourceError:
             pass
         scope.cancel()
+
+
+async def test_many_handshakes_at_once_do_not_hold_the_event_loop() -> None:
+    """900 of them in one pass took two seconds, and a stranger could make a group elect another leader."""
+    context, hello = ssl.create_default_context(), ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="peer").do_handshake()
+    data, port = hello.read(), server(certificate("server"))
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+            address = await nursery.start(port.serve, ("127.0.0.1", 0))
+            callers = [await stack.enter_async_context(await trio.open_tcp_stream(*address)) for _ in range(30)]
+            await trio.testing.wait_all_tasks_blocked(0.01)
+            for caller in callers:
+                os.write(caller.socket.fileno(), data)
+            answered = [0]
+            while answered[-1] < len(callers):
+                await trio.lowlevel.checkpoint()
+                answered.append(sum(caller.socket.is_readable() for caller in callers))
+            assert len(set(answered)) > 8
+            nursery.cancel_scope.cancel()
 
 
 async def test_who_listens_reads_nothing_and_who_ends_the_encryption_is_found_out() -> None:
