@@ -38,7 +38,7 @@ from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.errors import Maybe, NoKey, Refused
 from shardkv.group_caller import ATTEMPT_S, GroupCaller
 from shardkv.protocol import Code, Method, checked_int, checked_shard, decode_reply
-from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.router import QUERY as QUERY_METHOD
@@ -102,7 +102,7 @@ CHANGES = frozenset((Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE))
 def checked_request(value: Any) -> bytes:
     """`value` as a request id. Raises `CodecError`, like all checks here."""
     if type(value) is not bytes or len(value) > 64:
-        raise CodecError(f"not a request id: {value!r:.60}")
+        raise CodecError(f"not a request id: {shown(value)}")
     return value
 
 
@@ -118,7 +118,7 @@ def checked_groups(value: Any) -> dict[int, tuple[str, ...]]:
         gid, addresses = array(item, 2)
         servers = tuple(array(addresses))
         if not 0 < len(servers) <= MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in servers):
-            raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {addresses!r:.60}")
+            raise CodecError(f"group {gid!r:.20} needs 1..{MAX_SERVERS} addresses, not {shown(addresses)}")
         found[checked_gid(gid)] = servers
     if not found:
         raise CodecError("no group is named")
@@ -136,10 +136,10 @@ def checked_gids(value: Any) -> list[int]:
 def checked_names(value: Any) -> dict[str, str]:
     """`value` as {peer name: address}."""
     if type(value) is not dict or len(value) > MAX_SERVERS:
-        raise CodecError(f"not the addresses of a group: {value!r:.60}")
+        raise CodecError(f"not the addresses of a group: {shown(value)}")
     for item in (*value.keys(), *value.values()):
         if type(item) is not str or len(item) > MAX_NAME_BYTES:
-            raise CodecError(f"not a name or an address: {item!r:.60}")
+            raise CodecError(f"not a name or an address: {shown(item)}")
     return value
 
 

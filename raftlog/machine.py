@@ -139,6 +139,11 @@ class StateMachine(Protocol):
         """The command may need more space. Such commands are refused while the disk is nearly full."""
         return True
 
+    def weight(self, command: bytes) -> int:
+        """For how many operations the command counts when they are put into entries. A peer does nothing else while it
+        applies an entry, so give more weight to commands that can take long."""
+        return 1
+
     def background(self, txn: WriteTxn, budget: int) -> bool:
         """Delete or tidy up at most `budget` rows that do not count for `state_hash`. True if there is more to do."""
         return False

@@ -47,11 +47,11 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace, StateHash
 from shardkv.raftlog.net.base import Transport
-from shardkv.raftlog.rsm import FLUSH_BYTES, Maintenance, Rsm
+from shardkv.raftlog.rsm import FLUSH_BYTES, Backlog, Maintenance, Rsm
 from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, ReadDone, Save
 from shardkv.raftlog.storage import CorruptLog, JournalRecord, read_batch, write_journal, write_save
-from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId, Proposal, Role
+from shardkv.raftlog.types import ZERO, LogId, Membership, Mode, PeerId, Proposal, Role
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer
 from shardkv.store.failpoints import durable_step
 
@@ -92,8 +92,9 @@ class TimedEvent:
 class NodeLimits:
     """When a node batches, flushes and compacts. Sizes in bytes, times in seconds."""
 
-    batch_operations: int = 128
-    """The most operations in one entry. With 1, each operation gets its own entry, as in the labs."""
+    batch_operations: int = 64
+    """The most operations in one entry, each counted with its `StateMachine.weight`.
+    With 1, each operation gets its own entry, as in the labs."""
     batch_bytes: int = 256 << 10
     """An entry ends when its operations have this many bytes."""
     inbox_slice: int = 512
@@ -115,6 +116,12 @@ class NodeLimits:
     """The most bytes of such entries. One entry is always read."""
     flush_bytes: int = FLUSH_BYTES
     """A flush starts when the effects in memory take more than this."""
+    pending_bytes: int = 32 << 20
+    """While they take more than this, nothing is proposed or applied. At least `flush_bytes`."""
+    apply_s: float = 0.02
+    """A turn applies no further entry after this time."""
+    backlog_bytes: int = 32 << 20
+    """If more committed entries wait, they are applied in spite of the last two limits."""
     flush_idle_s: float = 2.0
     """Effects are flushed after this time at the latest. docs/decisions.md says what other values cost."""
     snapshot_retry_s: float = 0.5
@@ -164,15 +171,17 @@ def submitted_size(operation: Operation) -> int:
     return len(operation.command) + 96
 
 
-def in_batches(submitted: Sequence[Submitted], limits: NodeLimits) -> Iterator[Sequence[Submitted]]:
+def in_batches(
+    submitted: Sequence[Submitted], limits: NodeLimits, weight: Callable[[bytes], int]
+) -> Iterator[Sequence[Submitted]]:
     """Divide submitted operations into entries, in order."""
-    first = size = 0
+    first = size = count = 0
     for number, (operation, _) in enumerate(submitted):
         grown = size + len(operation.command) + 24
-        if number > first and (number - first >= limits.batch_operations or grown > limits.batch_bytes):
+        if number > first and (count >= limits.batch_operations or grown > limits.batch_bytes):
             yield submitted[first:number]
-            first, grown = number, len(operation.command) + 24
-        size = grown
+            first, grown, count = number, len(operation.command) + 24, 0
+        size, count = grown, count + weight(operation.command)
     yield submitted[first:]
 
 
@@ -423,8 +432,7 @@ class Node:
         self._inbox: deque[Envelope] = deque()
         self._submitted: list[Submitted] = []
         self._submitted_bytes = 0
-        self._committed: list[Entry] = []
-        """What a follower must apply in this turn."""
+        self._backlog = Backlog(self)
         self._reads = NodeReads(self)
         self._journal: list[JournalRecord] = []
         self._entries_wanted: deque[EntriesWanted] = deque()
@@ -692,7 +700,7 @@ class Node:
     @property
     def has_work(self) -> bool:
         """The next turn has something to do."""
-        waits = self._inbox or self._reads or self._entries_wanted
+        waits = self._inbox or self._reads or self._entries_wanted or self._backlog.has_work
         return bool(waits or (self._submitted and self._fitting(1)))
 
     def due(self) -> float:
@@ -704,6 +712,7 @@ class Node:
 
     def _turn(self, *, timed: bool = True) -> None:
         self._in_turn = True
+        self._backlog.begin_turn()
         core = self.core
         for _ in range(min(len(self._inbox), self.limits.inbox_slice)):
             core.step(self._inbox.popleft(), self.clock())
@@ -716,8 +725,7 @@ class Node:
             if now >= core.deadline():
                 core.on_time(now)
         self._carry_out_all()
-        while self._committed:
-            self._apply()
+        while self._apply():
             self._carry_out_all()
         self._reads.work(long=timed)
         if core.state.stalled:
@@ -731,7 +739,7 @@ class Node:
         refused, the clients would only send them again."""
         if not self.is_leader():
             return most  # they are refused
-        if self.rsm.is_full():
+        if self._backlog.entries or self._backlog.is_full():
             return 0
         room = self.core.proposal_room_bytes()
         if room >= self._submitted_bytes:
@@ -761,7 +769,7 @@ class Node:
             return
         submitted, self._submitted = self._submitted[:fitting], self._submitted[fitting:]
         self._submitted_bytes = sum(submitted_size(operation) for operation, _ in self._submitted)
-        batches = list(in_batches(submitted, self.limits))
+        batches = list(in_batches(submitted, self.limits, self.rsm.machine.weight))
         time_ms = self.time_ms()
         proposals = [Proposal(encode_operations([op for op, _ in batch]), time_ms) for batch in batches]
         outcomes = self.core.propose_many(proposals, self.clock())
@@ -792,8 +800,8 @@ class Node:
             self.transport.send(effects.send)
         if effects.truncated is not None:
             self.rsm.fail_waiters(effects.truncated, "its entry was overwritten here")
-        self._committed += effects.committed
-        if self._committed and self.is_leader():
+        self._backlog.entries += effects.committed
+        if effects.committed and self.is_leader():
             self._apply()
         for read in effects.reads:
             self._reads.answer(read)
@@ -803,11 +811,12 @@ class Node:
             self._send_snapshot_to(peer)
         self._entries_wanted += effects.entries_wanted
 
-    def _apply(self) -> None:
-        committed, self._committed = self._committed, []
-        self.rsm.apply(committed, self.core.state.log.membership_at)
+    def _apply(self) -> bool:
+        if not self._backlog.entries or not self._backlog.apply_some():
+            return False
         self._machine_alarm = self.rsm.machine.alarm(self.rsm.overlay) if self.is_leader() else None
-        self.core.applied(committed[-1].id.index)
+        self.core.applied(self.rsm.applied.index)
+        return True
 
     def _note(self, events: Sequence[JournalEvent]) -> None:
         time_ms, boot = self.wall_ms(), self.core.state.boot
@@ -866,7 +875,7 @@ class Node:
 
     def drop_state(self) -> bool:
         """See `SnapshotHost.drop_state`."""
-        return self.core.drop_state()
+        return not self._backlog.entries and self.core.drop_state()
 
     def refresh_view(self) -> None:
         """See `SnapshotHost.refresh_view`."""
@@ -881,7 +890,7 @@ class Node:
 
     def begin_install(self, at: LogId) -> bool:
         """See `SnapshotHost.begin_install`."""
-        return not self.maintenance.compacting and self.core.begin_install(at)
+        return not (self.maintenance.compacting or self._backlog.entries) and self.core.begin_install(at)
 
     def finish_install(self, at: LogId, membership: Membership) -> None:
         """See `SnapshotHost.finish_install`."""

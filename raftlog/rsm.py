@@ -4,6 +4,9 @@
 in memory at first (`shardkv.store.overlay`). They are written to state/ later, many at a time. A client does not wait
 for that: a majority has the entry on disk.
 
+`Backlog` has the committed entries that are not applied yet. One turn applies only some of them, so that the peer goes on
+sending and answering heartbeats, however much work its clients have ordered.
+
 `Maintenance` does a peer's slow work between turns. It decides when effects are written to state/ (a *flush*), and it
 compacts the log.
 
@@ -68,8 +71,6 @@ FLUSH = durable_step("flush", "applied effects")
 
 FLUSH_BYTES = 4 << 20
 """A flush starts when the effects in memory take more than this."""
-PENDING_BYTES_MAX = 32 << 20
-"""The leader proposes nothing new while the effects in memory take more than this."""
 BACKGROUND_ROWS = 256
 """The most rows that one step of the machine's background work changes."""
 
@@ -232,10 +233,6 @@ class Rsm:
         """Some effects are not flushed yet, and no flush is under way."""
         return self.applied != self.flushed and self.flushing is None
 
-    def is_full(self) -> bool:
-        """The effects in memory take too much space: nothing new may be proposed until a flush is done."""
-        return self.overlay.size_bytes > PENDING_BYTES_MAX
-
     def background_step(self) -> bool:
         """Do one bounded step of the machine's background work. True if there is more to do."""
         self.background_due = self.machine.background(self._settled(), BACKGROUND_ROWS)
@@ -286,6 +283,46 @@ class Rsm:
         """Tell everybody who waits that the outcome is unknown, and close the view."""
         self.fail_waiters(0, "the peer stops")
         self.overlay.close()
+
+
+class Backlog:
+    """The committed entries of one node that are not applied yet. An entry is always applied as a whole."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.entries: deque[Entry] = deque()
+        self._until: float | None = None
+        """When this turn has applied enough. None before its first entry."""
+
+    def begin_turn(self) -> None:
+        """There is time again."""
+        self._until = None
+
+    def is_full(self) -> bool:
+        """The effects in memory take too much space."""
+        return self._node.rsm.overlay.size_bytes > self._node.limits.pending_bytes
+
+    @property
+    def has_work(self) -> bool:
+        """Entries wait, and not for the end of a flush."""
+        return bool(self.entries) and not (self._node.rsm.flushing is not None and self.is_full())
+
+    def _is_due(self) -> bool:
+        node = self._node
+        if self.has_work and (self._until is None or node.clock() < self._until):
+            return True
+        # A follower that applies more slowly than its leader must slow down, or its log would grow without end.
+        waiting = node.core.state.log.bytes_between(node.rsm.applied.index, self.entries[-1].id.index)
+        return waiting > node.limits.backlog_bytes
+
+    def apply_some(self) -> bool:
+        """Apply what this turn has time for. True if that was anything."""
+        node, before = self._node, len(self.entries)
+        while self.entries and self._is_due():
+            if self._until is None:
+                self._until = node.clock() + node.limits.apply_s
+            node.rsm.apply((self.entries.popleft(),), node.core.state.log.membership_at)
+        return len(self.entries) < before
 
 
 COMPACT = durable_step("compact", "old entries are removed from the log")

@@ -23,6 +23,7 @@ from shardkv.protocol import (
     MAX_PAGE_ROWS,
     Code,
     Command,
+    Delete,
     DeleteShard,
     DeleteStep,
     Expire,
@@ -33,6 +34,7 @@ from shardkv.protocol import (
     Keep,
     KeyCommand,
     Method,
+    Put,
     Revoke,
     SeveralShards,
     Tag,
@@ -47,7 +49,7 @@ from shardkv.protocol import (
     moves_shards,
 )
 from shardkv.raftlog import sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
 from shardkv.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
 from shardkv.store.engine import ReadTxn, WriteTxn
@@ -63,12 +65,18 @@ EXPIRE_ROWS = 256
 EXPIRE_EVERY_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
 
+HEAVY = 16
+"""The weight of a transaction. A short one can rewrite `MAX_WORK_BYTES`, which takes about 20 ms."""
+
 _DESCRIBED = (State.SERVING, State.FROZEN)
 _SMALL = frozenset(
     bytes((tag,)) for tag in (Tag.DELETE, Tag.EXPIRE, Tag.FREEZE, Tag.INSTALL, Tag.DELETE_SHARD, Tag.KEEP, Tag.REVOKE)
 )
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _EXPIRE = encode_command(Expire())
+_LONG_ARRAY = 0x98  # from this first byte on, the second one is a length and not the tag
+_TRANSACT = bytes((Tag.TRANSACT,))
+_LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
 _SHRINKING = (DeleteStep, ExpireStep)
 _WORDS = {
     SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
@@ -99,9 +107,8 @@ class _Place(NamedTuple):
 
 
 def _grows(command: Transact) -> bool:
-    return not all(
-        not _grows(step) if isinstance(step, Transact) else isinstance(step, _SHRINKING) for step in command.steps
-    )
+    steps = (*command.steps, *command.otherwise)
+    return any(_grows(step) if isinstance(step, Transact) else not isinstance(step, _SHRINKING) for step in steps)
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -251,13 +258,17 @@ class VersionedMachine:
     def grows(self, command: bytes) -> bool:
         """See `StateMachine.grows`. False for deletes and for most commands that move shards. The second byte of a
         command is its tag, so only transactions are decoded."""
-        if command[1:2] == b"\x03":
+        if command[1:2] == _TRANSACT:
             try:
                 found = decode_command(command)
             except CodecError:
                 return False
             return isinstance(found, Transact) and _grows(found)
-        return command[1:2] not in _SMALL
+        return command[1:2] not in _SMALL or command[0] >= _LONG_ARRAY
+
+    def weight(self, command: bytes) -> int:
+        """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""
+        return 1 if command[:2] in _LIGHT else HEAVY
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """See `StateMachine.refuse`."""
@@ -337,7 +348,9 @@ class VersionedMachine:
     def watch(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any) -> list[Any]:
         """The reply to WATCH, as it is now. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
-        watch = Watch(shard, checked_key(prefix), exact is True)
+        if type(exact) is not bool:
+            raise CodecError(f"a watch is exact or not, but not {shown(exact)}")
+        watch = Watch(shard, checked_key(prefix), exact)
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
@@ -387,7 +400,7 @@ class VersionedMachine:
         for bound in (start, b"" if stop is None else stop):
             # A bound may be one byte longer than a key: it then comes directly after the longest key.
             if type(bound) is not bytes or len(bound) > MAX_KEY_BYTES + 1:
-                raise CodecError(f"not a valid bound of a scan: {bound!r:.60}")
+                raise CodecError(f"not a valid bound of a scan: {shown(bound)}")
         checked_int(limit, 1, (1 << 63) - 1, "the limit of a scan")
         checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page")
         record = self.record(txn, shard)

@@ -101,7 +101,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import MAX_COMMAND_BYTES
 
@@ -196,7 +196,7 @@ class SeveralShards(CodecError):
 def checked_key(key: Any) -> bytes:
     """Return `key` if it is a valid key."""
     if type(key) is not bytes:
-        raise CodecError(f"a key must be bytes, not {key!r:.60}")
+        raise CodecError(f"a key must be bytes, not {shown(key)}")
     if len(key) > MAX_KEY_BYTES:
         raise TooLarge(f"a key of {len(key)} bytes; at most {MAX_KEY_BYTES}")
     return key
@@ -205,7 +205,7 @@ def checked_key(key: Any) -> bytes:
 def checked_value(value: Any) -> bytes:
     """Return `value` if it is a valid value."""
     if type(value) is not bytes:
-        raise CodecError(f"a value must be bytes, not {value!r:.60}")
+        raise CodecError(f"a value must be bytes, not {shown(value)}")
     if len(value) > MAX_VALUE_BYTES:
         raise TooLarge(f"a value of {len(value)} bytes; at most {MAX_VALUE_BYTES}")
     return value
@@ -214,13 +214,13 @@ def checked_value(value: Any) -> bytes:
 def checked_int(value: Any, least: int, most: int, what: str) -> int:
     """Return `value` if it is an integer from `least` to `most`. `what` names it in the error."""
     if type(value) is not int or not least <= value <= most:
-        raise CodecError(f"{what} must be an integer in {least}..{most}, not {value!r:.60}")
+        raise CodecError(f"{what} must be an integer in {least}..{most}, not {shown(value)}")
     return value
 
 
 def _bytes(value: Any, most: int, what: str) -> bytes:
     if type(value) is not bytes:
-        raise CodecError(f"{what} must be bytes, not {value!r:.60}")
+        raise CodecError(f"{what} must be bytes, not {shown(value)}")
     if len(value) > most:
         raise TooLarge(f"{what} of {len(value)} bytes; at most {most}")
     return value
@@ -249,7 +249,7 @@ def checked_addresses(value: Any) -> tuple[str, ...]:
     """Return `value` as the addresses of a group."""
     found = tuple(array(value))
     if len(found) > MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in found):
-        raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {value!r:.60}")
+        raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {shown(value)}")
     return found
 
 
@@ -322,7 +322,7 @@ def unpack_summary(value: Any) -> Summary:
         checked_int(number, 0, (1 << 63) - 1, "a number of a summary")
     for found in (digest, session_digest):
         if type(found) is not bytes or len(found) != 16:
-            raise CodecError(f"a hash must be 16 bytes, not {found!r:.60}")
+            raise CodecError(f"a hash must be 16 bytes, not {shown(found)}")
     position = checked_position(last)
     return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, position)
 
@@ -541,7 +541,7 @@ def _bytes_at(data: bytes, at: int) -> tuple[bytes, int]:
 def _build(items: list[Any]) -> Command:
     tag = items[0] if items else None
     if type(tag) is not int or tag not in _COMMANDS:
-        raise CodecError(f"unknown command {tag!r:.60}")
+        raise CodecError(f"unknown command {shown(tag)}")
     kind, build = _COMMANDS[tag]
     if len(items) != len(kind._fields) + 1:
         raise CodecError(f"command {tag} with {len(items) - 1} fields, not {len(kind._fields)}")
@@ -590,7 +590,7 @@ _STEP_FIELDS = {1: 1, 2: 3, 3: 1, 4: 2, 5: 2, 6: 2, _NESTED: 3}
 def _step(value: Any) -> Step:
     code, *fields = array(value) or [None]
     if type(code) is not int or _STEP_FIELDS.get(code) != len(fields):
-        raise CodecError(f"not a step of a transaction: {value!r:.60}")
+        raise CodecError(f"not a step of a transaction: {shown(value)}")
     return _STEPS[code](*fields)
 
 

@@ -29,7 +29,7 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.types import MAX_ENTRY_BYTES
 from shardkv.store.failpoints import failpoint
-from shardkv.watches import Watch, Watchers
+from shardkv.watches import Waiting, Watch, Watchers
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
@@ -138,7 +138,7 @@ class GroupServer:
                     request.rest(resting=False)
                     request.reply(found if self.group.is_leader() else self.not_leader(self.group.leader()))
 
-                if self.watchers.add(Watch(shard, prefix, exact is True), end, again, over):
+                if self.watchers.add(Watch(shard, prefix, exact), Waiting(request.token, end, again, over)):
                     request.rest(resting=True)
                 else:
                     request.reply(error(Code.LATER))

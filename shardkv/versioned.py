@@ -298,12 +298,17 @@ class _Transaction:
             old = self._contents.current(self._txn, key, self._now_ms)
             row = StoredRow(0, b"", 0) if old is None else decode_row(self._contents.scope, key, old)
             cell = self._cells[key] = _Cell(old, *row)
-            self._work_bytes += len(row.value)
+            self._count_work(row.value)
         return cell
+
+    def _count_work(self, value: bytes) -> None:
+        self._work_bytes += len(value)
+        if self._work_bytes > MAX_WORK_BYTES:
+            raise _Impossible(Code.TOO_LARGE, f"a transaction reads and writes at most {MAX_WORK_BYTES} bytes")
 
     def load(self, parts: Sequence[Check | Step]) -> None:
         """Read the keys of all these checks or steps. Those that have expired are removed now, so that this does not change
-        the versions of new keys later."""
+        the versions of new keys later. Raises `_Impossible`."""
         for key in keys_of(parts):
             self._cell(key)
 
@@ -322,8 +327,6 @@ class _Transaction:
         result = self._do(step, self._cell(step.key))
         if self._result_bytes > MAX_RESULT_BYTES:
             raise _Impossible(Code.TOO_LARGE, f"a transaction returns at most {MAX_RESULT_BYTES} bytes")
-        if self._work_bytes > MAX_WORK_BYTES:
-            raise _Impossible(Code.TOO_LARGE, f"a transaction reads and writes at most {MAX_WORK_BYTES} bytes")
         return result
 
     def _do(self, step: Step, cell: _Cell) -> Any:
@@ -375,7 +378,7 @@ class _Transaction:
             before = 0 if cell.old is None else version_of(b"", b"", cell.old)
             cell.version = (before or self._contents.removed) + 1
         cell.value, cell.written = value, True
-        self._work_bytes += len(value)
+        self._count_work(value)
         return cell.version
 
     @staticmethod
@@ -413,11 +416,11 @@ def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) 
     """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible, the
     reply is an error, and nothing has changed."""
     work = _Transaction(txn, contents, now_ms)
-    work.load(command.checks)
-    holds = all(work.holds(check) for check in command.checks)
-    steps = command.steps if holds else command.otherwise
-    work.load(steps)
     try:
+        work.load(command.checks)
+        holds = all(work.holds(check) for check in command.checks)
+        steps = command.steps if holds else command.otherwise
+        work.load(steps)
         results = [work.do(step) for step in steps]
     except _Impossible as impossible:
         return impossible.reply

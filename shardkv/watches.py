@@ -70,15 +70,20 @@ class Watch(NamedTuple):
 
 class Waiting(NamedTuple):
     """A request that waits for a change, until `until`. `again` is called when there is one, `end` when it has waited long
-    enough or this peer does not lead any more."""
+    enough or this peer does not lead any more. `token` is the id of its sender's token."""
 
+    token: bytes
     until: float
     again: Callable[[], None]
     end: Callable[[], None]
 
 
-WAITING_MAX = 20_000
-"""How many requests may wait at a peer. Each takes about a kilobyte."""
+WAITING_MAX = 40_000
+"""How many requests may wait at a peer. Each takes about a kilobyte. A token gets half of the places that others leave."""
+
+LENGTHS_MAX = 32
+"""Each changed key is looked up once for each length that the watched prefixes have. If a shard has so many lengths,
+further prefixes are cut to a multiple of 16. Their requests are woken too often, find no change, and wait again."""
 
 SLICE = 100
 """How many requests are woken before anybody else may work."""
@@ -96,22 +101,26 @@ class Watchers:
         self._queue: deque[tuple[float, Watch, int]] = deque()
         """All requests in the order in which they end. Some of them are answered already."""
         self._woken: deque[Waiting] = deque()
-        self._number = self._count = 0
+        self._number = 0
+        self._counts: Counter[bytes] = Counter()
+        """How many requests wait, by token."""
         self._filled = trio.Event()
         self._rung = trio.Event()
 
-    def add(self, watch: Watch, until: float, again: Callable[[], None], end: Callable[[], None]) -> bool:
+    def add(self, watch: Watch, request: Waiting) -> bool:
         """Let a request wait. False if there are too many."""
-        if self._count >= WAITING_MAX:
+        if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
             return False
+        if not watch.exact and len(self._lengths.get(watch.shard, ())) >= LENGTHS_MAX:
+            watch = watch._replace(prefix=watch.prefix[: len(watch.prefix) // 16 * 16])
         self._number += 1
-        self._count += 1
+        self._counts[request.token] += 1
         if watch not in self.waiting:
             self.waiting[watch] = {}
             if not watch.exact:
                 self._lengths.setdefault(watch.shard, Counter())[len(watch.prefix)] += 1
-        self.waiting[watch][self._number] = Waiting(until, again, end)
-        self._queue.append((until, watch, self._number))
+        self.waiting[watch][self._number] = request
+        self._queue.append((request.until, watch, self._number))
         self._filled.set()
         return True
 
@@ -120,7 +129,7 @@ class Watchers:
         for key in keys if self.waiting else ():
             self._wake(Watch(shard, key, exact=True))
             for length in tuple(self._lengths.get(shard, ())):
-                if length <= len(key):
+                if length <= len(key) and (shard, key[:length], False) in self.waiting:  # faster than a `Watch`
                     self._wake(Watch(shard, key[:length], exact=False))
 
     def look_again(self, shard: int) -> None:
@@ -137,7 +146,7 @@ class Watchers:
         found = self.waiting.pop(watch, None)
         if found is None:
             return {}
-        self._count -= len(found)
+        self._counts.subtract(request.token for request in found.values())
         if not watch.exact:
             lengths = self._lengths[watch.shard]
             lengths[len(watch.prefix)] -= 1
@@ -173,7 +182,7 @@ class Watchers:
                 _, watch, number = self._queue.popleft()
                 waiting = self.waiting.get(watch, {}).pop(number, None)
                 if waiting is not None:
-                    self._count -= 1
+                    self._counts[waiting.token] -= 1
                     if not self.waiting[watch]:
                         self._take(watch)
                     waiting.end()

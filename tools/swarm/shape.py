@@ -149,6 +149,7 @@ def features(shape: Shape) -> list[str]:
         "a client that lies": shape.liar > Role.NOBODY,
         "our TCP code": shape.tcp,
         "addresses of other groups": shape.wrong_addresses and shape.groups > 1,
+        "entries that wait to be applied": shape.limits.apply_s == 0,
         "small logs and snapshots": shape.limits.log_bytes < 10_000,
         "a peer that returns under load": shape.returning and shape.replicas > 2,
         "a disk that holds one state": shape.returning and shape.replicas > 2 and shape.small_disk,
@@ -268,10 +269,13 @@ def _raft(of: Streams) -> RaftConfig:
 
 def _limits(of: Streams) -> NodeLimits:
     log_bytes = of("log bytes").choice((600, 2_000, 10_000, 16 << 20))
-    return NodeLimits(
+    limits = NodeLimits(
         batch_operations=of("batches").choice((1, 4, 128)),
         log_bytes=log_bytes,
         keep_bytes=of("kept log").choice((0, log_bytes // 2)),
         flush_bytes=of("flush bytes").choice((200, 4_000, 1 << 20)),
         flush_idle_s=of("idle flush").choice((0.05, 0.3, 1.0)),
     )
+    if of("applying waits").random() < 0.2:  # no virtual time passes in a turn, so only 0 ends one early
+        limits = replace(limits, apply_s=0.0, pending_bytes=limits.flush_bytes)
+    return limits
