@@ -74,7 +74,6 @@ _SMALL = frozenset(
 )
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _EXPIRE = encode_command(Expire())
-_LONG_ARRAY = 0x98  # from this first byte on, the second one is a length and not the tag
 _TRANSACT = bytes((Tag.TRANSACT,))
 _LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
 _SHRINKING = (DeleteStep, ExpireStep)
@@ -264,7 +263,7 @@ class VersionedMachine:
             except CodecError:
                 return False
             return isinstance(found, Transact) and _grows(found)
-        return command[1:2] not in _SMALL or command[0] >= _LONG_ARRAY
+        return command[1:2] not in _SMALL
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""

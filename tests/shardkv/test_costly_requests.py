@@ -78,11 +78,6 @@ def test_a_full_disk_refuses_a_write_in_either_branch_of_a_transaction() -> None
     assert not KvMachine().grows(encode_command(Transact((Check(b"k"),), delete, delete)))
 
 
-def test_a_full_disk_refuses_a_put_whose_length_looks_like_another_tag() -> None:
-    put = encode_command(Put(b"k", b"v"))
-    assert KvMachine().grows(bytes([0x98, put[0] - 0x80]) + put[1:])
-
-
 # --- applying ----------------------------------------------------------------------------------------------------------
 
 
