@@ -344,6 +344,10 @@ class Mover:
         """A group has not done a step since `began`. Check whether the change still runs, and whether it should be
         cancelled."""
         await self._stored.check(group)
+        if step in ("install", "withdraw") and self._now() - began >= SILENCE_S:
+            way_out = "start it, or run `shardkv ctrl cancel --accept-loss` if it is lost"
+            trouble = f"group {group.gid} does not answer, and may already serve shard {shard}: {way_out}"
+            self._report_step(MoveStep(shard, step, group.gid, began, trouble), shard)
         if step in ("probe", "copy") and self._now() - began >= SILENCE_S and await self._is_frozen(shard):
             await self._stored.target_is_silent(shard)
 

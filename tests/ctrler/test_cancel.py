@@ -127,6 +127,20 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
     with_two_groups(body)
 
 
+def test_a_change_that_needs_an_operator_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(cluster: SimCluster, controller: Controller) -> None:
+        stops_at(monkeypatch, "install", cluster.group(2).crash)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(controller.join, {2: cluster.servers(2)})
+            await trio.sleep(5.0)
+            assert not (await controller.status()).trouble
+            await trio.sleep(3 * SILENCE_S)
+            assert "cancel --accept-loss" in (await controller.status()).trouble
+            nursery.cancel_scope.cancel()
+
+    with_two_groups(body)
+
+
 def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_are_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
