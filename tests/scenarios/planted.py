@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -47,7 +48,7 @@ OWN = (
             Edit(
                 "shardkv.kv_machine",
                 _APPLY,
-                "        if at.index >= 6 and not DEAD and type(self).__name__ == 'KvMachine':\n"
+                "        if at.position.index >= 6 and not DEAD and type(self).__name__ == 'KvMachine':\n"
                 "            from shardkv.store.engine import CorruptRecord\n"
                 "            DEAD.append(at)\n"
                 "            raise CorruptRecord('rows', b'k', 'planted')\n" + _APPLY,
@@ -149,7 +150,9 @@ def failure(bug: str, title: str) -> str:
         check=True,
         env={**os.environ, "PYTHONDONTWRITEBYTECODE": "1"},
     )
-    return str(json.loads(done.stdout))
+    said = str(json.loads(done.stdout))
+    assert not re.search("TypeError|NameError|AttributeError", said), f"{bug} no longer fits the code: {said}"
+    return said
 
 
 def _play(bug: str, title: str) -> str:

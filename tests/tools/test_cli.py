@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from shardkv.tools.cli.cluster import _lines
 from shardkv.tools.cli.common import Failure, one_line_errors, printable, text_fields
 from shardkv.tools.cli.main import cli
 from shardkv.tools.peer_calls import group_leaders
-from shardkv.tools.settings import read_manifest, read_settings
+from shardkv.tools.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.toml_file import SettingsError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -160,6 +161,15 @@ def test_a_wrong_call_is_told(words: tuple[str, ...], told: str, tmp_path: Path)
 # --- several machines ------------------------------------------------------------------------------------------------
 
 INIT = ("--ctrl", "127.0.0.1:7000", "--group", "127.0.0.1:7100,127.0.0.1:7101", "--group", "127.0.0.1:7200")
+
+
+def test_a_group_that_was_removed_cannot_join_without_its_peers(tmp_path: Path) -> None:
+    call("init", "--out", tmp_path, *INIT)
+    manifest = read_manifest(tmp_path)
+    assert manifest is not None
+    write_manifest(tmp_path, manifest.with_group(2, replace(manifest.groups[2], active=False)))
+    result = call("ctrl", "join", "2", "--dir", tmp_path)
+    assert result.exit_code == 2 and "`shardkv group add 2`" in result.stderr
 
 
 def test_init_writes_a_file_per_peer_with_one_cluster_id(tmp_path: Path) -> None:
