@@ -254,7 +254,7 @@ class PeerHost:
         self.shortage = ""
         """How much disk space is left and what helps, while there is too little; otherwise ""."""
         self.shrink = trio.Event()
-        """Set to end this host normally. The next one shrinks state/ when it opens it."""
+        """Set to end this host normally. The next one shrinks the files when it opens them."""
         self.shrink_from = float("-inf")
         """state/ is not shrunk before this time."""
         self._config_of = config_of
@@ -472,10 +472,10 @@ class PeerHost:
             on_shortage=short,
             trouble=self._trouble,
             fatal=self._fatal,
-            shrink=self._shrink_state,
+            shrink=self._shrink_files,
         )
 
-    def _shrink_state(self) -> None:
+    def _shrink_files(self) -> None:
         if trio.current_time() >= self.shrink_from:
             self._trouble("restarts to give the space of deleted data back to the disk")
             self.shrink.set()
@@ -547,12 +547,12 @@ async def run_peer(spec: PeerSpec, *, on_event: Callable[[Event], None], stop: t
 DAMAGED_MAX, DAMAGED_S = 3, 60.0
 """A peer gives up if its state/ turns out to be damaged this often within this time."""
 SHRINK_AGAIN_S = 60.0
-"""The shortest time between two restarts that shrink state/."""
+"""The shortest time between two restarts that shrink files."""
 
 
 async def run_hosts(make: Callable[[str], PeerHost], run: Callable[[PeerHost], Awaitable[None]]) -> None:
     """Run one host after another in this process, as long as each ends for a reason that the next one repairs: state/
-    is damaged, or must be shrunk. Raises `StoreError` if state/ is damaged again and again."""
+    is damaged, or a file must be shrunk. Raises `StoreError` if state/ is damaged again and again."""
     host = make("")
     begun = [trio.current_time()]
     await run(host)

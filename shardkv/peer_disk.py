@@ -41,7 +41,7 @@ from shardkv.raftlog.types import ZERO, InitialState
 from shardkv.store.directory import sync_directory
 from shardkv.store.engine import CorruptRecord, DamagedFile, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.space import SpaceMonitor, disk_free, shortage, shrinking_helps
+from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
 
@@ -49,6 +49,9 @@ from shardkv.store.writer import CommitStalled, StallDetector
 
 SET_ASIDE = "state.damaged"
 """The name that a damaged state/ gets."""
+SHRINK_LOG_BYTES = 48 << 20
+"""log/ is shrunk only if that frees so much, for example after it has kept entries for a peer that was away. It would soon
+need less than this again."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +68,7 @@ def open_disk(directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int
     known already. Raises `StoreError`, which says what is wrong and what to do; then nothing is left open."""
     with ExitStack() as undo:
         try:
-            log = LmdbEngine.open(directory / "log", LOG_TABLES, stamp)
+            log = open_shrunk(directory / "log", LOG_TABLES, stamp)
             undo.callback(log.close)
             state, initial = _with_state(log, directory, replace(stamp, kind="state"), machine, time_ms, damage)
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
@@ -115,11 +118,15 @@ def _opened(
 def open_shrunk(
     path: Path, tables: Sequence[str], stamp: Stamp, disk_free_bytes: Callable[[Path], int] = disk_free
 ) -> LmdbEngine:
-    """Open state/. If its disk is short of space and state/ has much unused space, shrink it first."""
-    state = LmdbEngine.open(path, tables, stamp)
-    if shrinking_helps(state, disk_free_bytes(path)) and state.shrink():
-        state = LmdbEngine.open(path, tables, stamp)
-    return state
+    """Open log/ or state/. If its disk is short of space and its file has much unused space, shrink it first."""
+    engine = LmdbEngine.open(path, tables, stamp)
+    if _should_shrink(engine, disk_free_bytes(path)) and engine.shrink():
+        engine = LmdbEngine.open(path, tables, stamp)
+    return engine
+
+
+def _should_shrink(engine: LmdbEngine, disk_free_bytes: int) -> bool:
+    return shrinking_helps(engine, disk_free_bytes, SHRINK_LOG_BYTES if engine.path.name == "log" else SHRINK_BYTES)
 
 
 def _check_refill(log: LmdbEngine, why: str) -> None:
@@ -149,7 +156,7 @@ LOOK_S = 1.0
 READER_CHECK_S = 30.0
 """How often LMDB's table of readers is cleaned of dead processes."""
 SHRINK_WITHIN_S = 3.0
-"""A peer restarts to shrink state/ after this time on average, at random. The peers of a group often run short of
+"""A peer restarts to shrink a file after this time on average, at random. The peers of a group often run short of
 space together, and should not restart together."""
 STATE_STALL_S = 30.0
 """How long a commit of state/ may take. This is much longer than for log/: no client waits for it, and it may write a
@@ -173,7 +180,7 @@ async def watch_disk(
       again.
     * `fatal`: told why the peer must end: a commit does not return, or the directory is gone. Then the function
       returns.
-    * `shrink`: called when shrinking the last engine would free enough space.
+    * `shrink`: called when shrinking an engine would free enough space.
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
     patience = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
@@ -195,7 +202,7 @@ async def watch_disk(
         if bool(short) != bool(before):
             trouble(short or "there is space again: puts pass")
         its_turn = bool(short) and SystemRandom().random() < LOOK_S / SHRINK_WITHIN_S
-        if its_turn and shrinking_helps(engines[-1], disk_free(directory)):
+        if its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines):
             shrink()
         if trio.current_time() - looked >= READER_CHECK_S:
             looked = trio.current_time()

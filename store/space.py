@@ -5,7 +5,7 @@ the alarm begins: the peer refuses writes that need space, and accepts deletes. 
 the reserve is free.
 
 LMDB reuses the pages of deleted data, but does not give them back to the disk. So free pages in state/ do not help
-log/ or other programs. If the disk is short of space and state/ has many free pages, its file is shrunk
+log/ or other programs. If the disk is short of space and a database has many free pages, its file is shrunk
 (`shrinking_helps`).
 """
 
@@ -52,12 +52,12 @@ def disk_free(path: Path) -> int:
     return shutil.disk_usage(path).free
 
 
-def shrinking_helps(engine: Engine, disk_free_bytes: int) -> bool:
+def shrinking_helps(engine: Engine, disk_free_bytes: int, least_bytes: int = SHRINK_BYTES) -> bool:
     """The disk is short of space, this database can give much of it back, and there is space for the copy."""
     info = engine.info()
     freed = info.free_pages * info.page_size_bytes
     copy = info.used_bytes - freed
-    return disk_free_bytes < DISK_ENOUGH_BYTES and freed >= SHRINK_BYTES and copy + COPY_SPARE_BYTES <= disk_free_bytes
+    return disk_free_bytes < DISK_ENOUGH_BYTES and freed >= least_bytes and copy + COPY_SPARE_BYTES <= disk_free_bytes
 
 
 def shortage(spaces: Sequence[Space]) -> str:

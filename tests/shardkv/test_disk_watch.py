@@ -3,13 +3,18 @@ freed goes back to a disk that is short of space."""
 
 from __future__ import annotations
 
+import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
 
-from shardkv.peer_disk import LOOK_S, open_shrunk, watch_disk
+from shardkv.kv_machine import KvMachine
+from shardkv.peer_disk import LOOK_S, SHRINK_LOG_BYTES, open_disk, open_shrunk, watch_disk
+from shardkv.raftlog.storage import LOG_TABLES, fill_log
+from shardkv.raftlog.types import Member, Membership
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -95,3 +100,20 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
             assert txn.get("rows", b"kept") == b"v"
         engine.close()
         assert ((path / "data.mdb").stat().st_size < before) is helps, f"{free_mib} MiB free"
+
+
+@pytest.mark.parametrize("kept_bytes", [2 * SHRINK_BYTES, SHRINK_LOG_BYTES + SHRINK_BYTES])
+def test_a_log_that_was_long_is_shrunk_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept_bytes: int) -> None:
+    """After a follower was away, its group had a fifth less room for good."""
+    stamp, machine = Stamp("log", b"c" * 16, 0, 0, 1), KvMachine()
+    LmdbEngine.create(tmp_path / "log", LOG_TABLES, stamp, lambda txn: fill_log(txn, Membership((Member(0, 1),))))
+    with closing(LmdbEngine.open(tmp_path / "log", LOG_TABLES, stamp)) as log:
+        with log.write() as txn:
+            txn.put("entries", bytes(8), bytes(kept_bytes))
+        with log.write() as txn:
+            txn.delete("entries", bytes(8))
+    usage = shutil.disk_usage(tmp_path)._replace(free=60 << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    disk = open_disk(tmp_path, stamp, machine, 0)
+    with closing(disk.log), closing(disk.state):
+        assert (disk.log.info().used_bytes < SHRINK_BYTES) is (kept_bytes > SHRINK_LOG_BYTES)

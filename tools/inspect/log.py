@@ -12,7 +12,7 @@ import sys
 import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from hashlib import blake2b
@@ -28,7 +28,7 @@ from shardkv.raftlog.codec import CodecError, array, loads, unpack_entry
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.storage import CorruptLog, index_key, read_base, read_entries
 from shardkv.raftlog.types import Entry, EntryKind
-from shardkv.store.directory import OWNER_FILE
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE
 from shardkv.store.engine import ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.directory import NotThere, OpenPeer, open_log, open_peer
@@ -467,6 +467,10 @@ class LogTail:
             self.next = first if first is not None else (int.from_bytes(last[0], "big") if last else base.index) + 1
         self._wait_for = self.next
 
+    def continue_in(self, engine: LmdbEngine) -> None:
+        """The log has a new file."""
+        self._engine, self._txnid = engine, -1
+
     def news(self) -> Iterator[Row | Entry]:
         """New entries, and {event: truncated | compacted, from, to}. Nothing if there was no commit. Raises
         `StoreError`."""
@@ -530,7 +534,9 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
     between {event: following | truncated | compacted | stopped | started | idle}. An idle event comes every second,
     so that this process notices when its reader is gone. Runs as long as the process that has started it. Raises
     `StoreError`."""
-    with open_peer(directory) as peer:
+    with ExitStack() as opened:
+        files = _log_files(directory)
+        peer = opened.enter_context(open_peer(directory))
         name, shards, running = peer.name, shards_of(peer), peer.running
         tail = LogTail(peer.log, first)
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
@@ -545,6 +551,10 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
             now = time.monotonic()
             if now - looked >= ALIVE_S:
                 looked = now
+                if (present := _log_files(directory)) and present != files:
+                    files = present
+                    opened.close()
+                    tail.continue_in(opened.enter_context(open_peer(directory)).log)
                 before, running = running, _runs(directory)
                 if before != running:
                     yield {"event": "started" if running else "stopped"}
@@ -552,6 +562,14 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                 spoke = now
                 yield {"event": "idle"}
             time.sleep(POLL_S)
+
+
+def _log_files(directory: Path) -> list[int]:
+    """The inodes of the log's files, which change when the peer shrinks it. Empty while one is missing."""
+    try:
+        return [(directory / "log" / name).stat().st_ino for name in (DATA_FILE, LOCK_FILE)]
+    except OSError:
+        return []
 
 
 def _runs(directory: Path) -> bool:

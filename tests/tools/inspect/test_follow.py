@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +66,15 @@ def test_an_entry_is_shown_when_its_transaction_is_done_and_no_reader_stays(peer
     finally:
         log.close()
         rows.close()
+
+
+def test_it_goes_on_after_the_log_was_shrunk(peer: Path) -> None:
+    with closing(ask("follow", peer)) as rows:
+        assert next(rows)["event"] == "following"
+        assert LmdbEngine.open(peer / "log", LOG_TABLES, None).shrink()
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
+            append_entries(txn, [entry(11)])
+        assert 11 in (row.get("index") for row in islice(rows, 20))
 
 
 def test_it_ends_on_ctrl_c_with_exit_code_0(peer: Path) -> None:
