@@ -16,7 +16,7 @@ because the leader waits for its acknowledgement.
 the leader. The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read
 is made while the heartbeat round is under way, and answered when the round is confirmed. Each turn makes and answers
 only a few reads, for `SLICE_S` at most. So heartbeats are never late, however many long scans wait. The long reads of
-different tokens are made in turn. While writes or small reads wait, long reads get at most half of the time.
+different tokens are made in turn. While writes or small reads wait, a long read is followed by a short pause.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from shardkv.raftlog.machine import (
     encode_operations,
     plain,
 )
-from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace, StateHash
+from shardkv.raftlog.messages import AppendEntries, Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace, StateHash
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.rsm import FLUSH_BYTES, Backlog, Maintenance, Rsm
 from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
@@ -120,8 +120,6 @@ class NodeLimits:
     """While they take more than this, nothing is proposed or applied. At least `flush_bytes`."""
     apply_s: float = 0.02
     """A turn applies no further entry after this time."""
-    backlog_bytes: int = 32 << 20
-    """If more committed entries wait, they are applied in spite of the last two limits."""
     flush_idle_s: float = 2.0
     """Effects are flushed after this time at the latest. docs/decisions.md says what other values cost."""
     snapshot_retry_s: float = 0.5
@@ -185,7 +183,7 @@ def in_batches(
     yield submitted[first:]
 
 
-BACKLOG_ENTRIES = 16
+REPEATS_FROM_ENTRIES = 16
 """While so many entries wait, a leader looks for repeated operations. A group that keeps up saves that work."""
 
 EARLY_READS = 512
@@ -486,13 +484,14 @@ class Node:
             self._role_changed = trio.Event()
 
     def deliver(self, envelopes: Sequence[Envelope]) -> None:
-        """Messages from the network. Messages from peers outside the membership are dropped."""
+        """Messages from the network. Messages from peers outside the membership are dropped. So are
+        new entries while too many wait to be applied; the leader sends them again."""
         membership = self.core.state.membership
         for envelope in envelopes:
             if not membership.voters or envelope.sender in membership.peers:
                 if type(envelope.message) is StateHash:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
-                else:
+                elif type(envelope.message) is not AppendEntries or not self._backlog.is_long():
                     self._inbox.append(envelope)
         self.wake()
 
@@ -561,7 +560,7 @@ class Node:
         elif len(self._submitted) >= self.limits.queue_operations or self._submitted_bytes >= self.limits.queue_bytes:
             done(NotTaken("busy"))
         else:
-            if len(self.rsm.waiters) >= BACKLOG_ENTRIES and (operation.client or idempotent):
+            if len(self.rsm.waiters) >= REPEATS_FROM_ENTRIES and (operation.client or idempotent):
                 done = self.rsm.repeats.expect(operation, done)
             self._submitted.append((operation, done))
             self._submitted_bytes += submitted_size(operation)
@@ -712,7 +711,8 @@ class Node:
 
     def _turn(self, *, timed: bool = True) -> None:
         self._in_turn = True
-        self._backlog.begin_turn()
+        if timed or not self._backlog.entries:  # turns that others begin may follow each other closely
+            self._backlog.begin_turn()
         core = self.core
         for _ in range(min(len(self._inbox), self.limits.inbox_slice)):
             core.step(self._inbox.popleft(), self.clock())
@@ -800,9 +800,10 @@ class Node:
             self.transport.send(effects.send)
         if effects.truncated is not None:
             self.rsm.fail_waiters(effects.truncated, "its entry was overwritten here")
-        self._backlog.entries += effects.committed
-        if effects.committed and self.is_leader():
-            self._apply()
+        if effects.committed:
+            self._backlog.add(effects.committed)
+            if self.is_leader():
+                self._apply()
         for read in effects.reads:
             self._reads.answer(read)
         for envelope in effects.snapshots:
@@ -953,6 +954,8 @@ class Node:
         returns."""
         await self.hand_over()
         with trio.move_on_after(self.core.state.config.storage_stall_s):
+            while self._backlog.entries:
+                await trio.sleep(0.005)
             await self.maintenance.all_flushed()
         self._note([JournalEvent("stop", self.core.state.term, None)])
         journal, self._journal = self._journal, []

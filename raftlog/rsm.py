@@ -285,12 +285,18 @@ class Rsm:
         self.overlay.close()
 
 
+BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
+"""A backlog is long if it is larger than this, or has lasted longer."""
+
+
 class Backlog:
     """The committed entries of one node that are not applied yet. An entry is always applied as a whole."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.entries: deque[Entry] = deque()
+        self._since = 0.0
+        """When there was no entry the last time."""
         self._until: float | None = None
         """When this turn has applied enough. None before its first entry."""
 
@@ -307,18 +313,25 @@ class Backlog:
         """Entries wait, and not for the end of a flush."""
         return bool(self.entries) and not (self._node.rsm.flushing is not None and self.is_full())
 
-    def _is_due(self) -> bool:
+    def add(self, committed: Sequence[Entry]) -> None:
+        """More entries are committed."""
+        if not self.entries:
+            self._since = self._node.clock()
+        self.entries += committed
+
+    def is_long(self) -> bool:
+        """Whether a follower must take no more entries. Otherwise its backlog could grow without end. Its log would also
+        look complete, so it could become a leader that serves nothing for long."""
         node = self._node
-        if self.has_work and (self._until is None or node.clock() < self._until):
-            return True
-        # A follower that applies more slowly than its leader must slow down, or its log would grow without end.
-        waiting = node.core.state.log.bytes_between(node.rsm.applied.index, self.entries[-1].id.index)
-        return waiting > node.limits.backlog_bytes
+        if not self.entries:
+            return False
+        size = node.core.state.log.bytes_between(node.rsm.applied.index, self.entries[-1].id.index)
+        return size > BACKLOG_BYTES or node.clock() - self._since > BACKLOG_S
 
     def apply_some(self) -> bool:
         """Apply what this turn has time for. True if that was anything."""
         node, before = self._node, len(self.entries)
-        while self.entries and self._is_due():
+        while self.has_work and (self._until is None or node.clock() < self._until):
             if self._until is None:
                 self._until = node.clock() + node.limits.apply_s
             node.rsm.apply((self.entries.popleft(),), node.core.state.log.membership_at)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from heapq import heappop, heappush
 from itertools import islice
 from typing import NamedTuple
 
@@ -83,7 +84,8 @@ WAITING_MAX = 40_000
 
 LENGTHS_MAX = 32
 """Each changed key is looked up once for each length that the watched prefixes have. If a shard has so many lengths,
-further prefixes are cut to a multiple of 16. Their requests are woken too often, find no change, and wait again."""
+further prefixes that are longer than this are cut to a multiple of 16.
+Their requests are woken too often, find no change, and wait again."""
 
 SLICE = 100
 """How many requests are woken before anybody else may work."""
@@ -98,8 +100,8 @@ class Watchers:
         """The requests for each watch, by number."""
         self._lengths: dict[int, Counter[int]] = {}
         """By shard: how many watches have a prefix of each length."""
-        self._queue: deque[tuple[float, Watch, int]] = deque()
-        """All requests in the order in which they end. Some of them are answered already."""
+        self._queue: list[tuple[float, int, Watch]] = []
+        """A heap of all requests, by when they end. Some of them are answered already."""
         self._woken: deque[Waiting] = deque()
         self._number = 0
         self._counts: Counter[bytes] = Counter()
@@ -111,8 +113,10 @@ class Watchers:
         """Let a request wait. False if there are too many."""
         if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
             return False
-        if not watch.exact and len(self._lengths.get(watch.shard, ())) >= LENGTHS_MAX:
-            watch = watch._replace(prefix=watch.prefix[: len(watch.prefix) // 16 * 16])
+        if not watch.exact and len(watch.prefix) > LENGTHS_MAX:
+            lengths = self._lengths.get(watch.shard, ())
+            if len(lengths) >= LENGTHS_MAX and len(watch.prefix) not in lengths:
+                watch = watch._replace(prefix=watch.prefix[: len(watch.prefix) // 16 * 16])
         self._number += 1
         self._counts[request.token] += 1
         if watch not in self.waiting:
@@ -120,7 +124,7 @@ class Watchers:
             if not watch.exact:
                 self._lengths.setdefault(watch.shard, Counter())[len(watch.prefix)] += 1
         self.waiting[watch][self._number] = request
-        self._queue.append((request.until, watch, self._number))
+        heappush(self._queue, (request.until, self._number, watch))
         self._filled.set()
         return True
 
@@ -175,11 +179,11 @@ class Watchers:
             if not self._queue:
                 self._filled = trio.Event()
                 await self._filled.wait()
-            with trio.move_on_at(self._queue[0][0]):
+            with trio.move_on_at(min(self._queue[0][0], trio.current_time() + 1)):  # one that ends earlier may come
                 await self._group.role_change()
             now = trio.current_time() if self._group.is_leader() else float("inf")
             while self._queue and self._queue[0][0] <= now:
-                _, watch, number = self._queue.popleft()
+                _, number, watch = heappop(self._queue)
                 waiting = self.waiting.get(watch, {}).pop(number, None)
                 if waiting is not None:
                     self._counts[waiting.token] -= 1

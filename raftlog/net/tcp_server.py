@@ -52,6 +52,8 @@ PASS_REQUESTS = 4096
 """The most requests of all clients together that are taken in one pass of the loop ..."""
 CLIENT_PASS_REQUESTS = 64
 """... but each client may have this many."""
+PASS_HANDSHAKES = 16
+"""The most steps of TLS handshakes in one pass. With fewer, the clients of a busy peer would give up before their turn."""
 SHARED_BYTES = 16 << 10
 """While other tokens are served too, about this many bytes of requests are handled at a stretch."""
 PAUSE_S = 0.1
@@ -410,7 +412,7 @@ class TcpServer:
         self._open = self.counts.open
         self._unknown: dict[trio.CancelScope, None] = {}
         self._arriving: dict[_Client, int] = {}
-        self._tls_queue = trio.Lock()
+        self._tls_queue = trio.Semaphore(PASS_HANDSHAKES)
         self._say_at_work_from = 0.0
         self._shares: dict[bytes, _Share] = {}
         self._last_served: bytes | None = None

@@ -37,10 +37,10 @@ class TlsStream(trio.abc.AsyncResource):
         server = context.protocol is ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
 
-    async def shake_hands(self, queue: trio.Lock | None = None) -> None:
+    async def shake_hands(self, queue: trio.Semaphore | None = None) -> None:
         """Do the TLS handshake. Must be called first. Raises `ConnectionError`.
 
-        A step takes up to 2 ms. Of the handshakes with the same `queue`, only one makes a step in a pass of the event
+        A step takes up to 2 ms. Of the handshakes with the same `queue`, only a few make a step in a pass of the event
         loop. Otherwise hundreds of strangers could stop a leader for so long that another one is elected.
         """
         ready = False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tracemalloc
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -120,19 +119,15 @@ def test_a_turn_applies_only_a_few_slow_transactions() -> None:
     simulate(body)
 
 
-@pytest.mark.parametrize("way_out", ["the flush ends", "too much waits"])
-def test_entries_wait_while_their_effects_have_no_room(way_out: str) -> None:
+def test_entries_wait_while_their_effects_have_no_room() -> None:
     async def body(world: SimWorld) -> None:
         peer = await leading(world, NodeLimits(batch_operations=1, apply_s=0, flush_bytes=5000, pending_bytes=5000))
         node, peer.state.conditions = peer.node, DiskConditions(commit_s=(1.0, 1.0))
-        outcomes = submit(node, [Put(bytes([number]), bytes(2000)) for number in range(20)])
+        outcomes = submit(node, [Put(bytes([number]), bytes(2000)) for number in range(8)])
         await trio.sleep(0.5)
         assert len(outcomes) == 3 and not node.has_work
-        if way_out == "too much waits":
-            node.limits = replace(node.limits, backlog_bytes=0)
-            node.wake()
-        await trio.sleep(10 if way_out == "the flush ends" else 0.1)
-        assert len(outcomes) == 20
+        await node.stop()
+        assert [type(outcome) for outcome in outcomes] == [Applied] * 8
 
     simulate(body)
 
@@ -150,6 +145,47 @@ def test_a_follower_keeps_its_state_while_entries_wait_to_be_applied_to_it() -> 
         assert not slow.node.drop_state() and not slow.node.begin_install(LogId(1, 99))
         await trio.sleep(5)
         assert slow.node.drop_state()
+
+    simulate(body)
+
+
+def test_a_follower_that_applies_slowly_falls_behind_and_is_not_made_the_leader() -> None:
+    async def body(world: SimWorld) -> None:
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        leader = await group.wait_leader()
+        first, second = sorted(group.peers.keys() - {leader})
+        slow = group.peers[first]
+        slow.node.limits = NodeLimits(apply_s=0, flush_bytes=1000, pending_bytes=1000)
+        slow.state.conditions = DiskConditions(commit_s=(0.5, 0.5))
+        for _ in range(100):
+            submit(group.peers[leader].node, [Put(b"k", bytes(2000))])
+            await trio.sleep(0.05)
+        assert slow.node.status().last.index < 50
+        assert await group.peers[leader].node.hand_over() and await group.wait_leader() == second
+        slow.state.conditions = DiskConditions()
+        await trio.sleep(3)
+        assert slow.node.rsm.applied == group.peers[second].node.rsm.applied
+
+    simulate(body)
+
+
+def test_turns_that_clients_begin_leave_the_backlog_to_the_node() -> None:
+    async def body(world: SimWorld) -> None:
+        node = (await leading(world, NodeLimits(batch_operations=1, apply_s=0))).node
+        seen: list[int] = []
+        turn = node._turn
+
+        def and_others(*, timed: bool = True) -> None:
+            turn(timed=timed)
+            for _ in range(10):
+                turn(timed=False)
+            seen.append(len(outcomes))
+
+        node._turn = and_others  # type: ignore[method-assign]
+        outcomes = submit(node, [Put(b"k", b"v")] * 5)
+        await trio.sleep(0.5)
+        assert set(seen) >= {1, 2, 3, 4, 5}
 
     simulate(body)
 
@@ -172,10 +208,25 @@ def test_one_token_cannot_take_all_places_for_watches() -> None:
 def test_prefixes_of_many_lengths_cost_few_lookups_and_are_all_woken() -> None:
     async def body(world: SimWorld) -> None:
         watchers = Watchers((await leading(world, NodeLimits())).node)
-        for length in range(400):
+        for length in reversed(range(400)):
             watchers.add(Watch(0, b"k" * length, exact=False), Waiting(b"", 99.0, lambda: None, lambda: None))
-        assert len({len(watch.prefix) for watch in watchers.waiting}) < 60
+        lengths = {len(watch.prefix) for watch in watchers.waiting}
+        assert len(lengths) < 90 and lengths >= set(range(33))
         watchers.changed(0, [b"k" * 400])
         assert not watchers.waiting
+
+    simulate(body)
+
+
+def test_a_watch_that_waits_again_ends_at_its_own_time() -> None:
+    async def body(world: SimWorld) -> None:
+        server = (await leading(world, NodeLimits())).server
+        assert server is not None
+        ended: list[int] = []
+        for seconds in (20, 3):
+            request = Waiting(b"", trio.current_time() + seconds, lambda: None, partial(ended.append, seconds))
+            server.watchers.add(Watch(0, b"k", exact=True), request)
+            await trio.sleep(5)
+        assert ended == [3]
 
     simulate(body)

@@ -55,6 +55,10 @@ class HostedMachine(VersionedMachine):
         """See `StateMachine`."""
         return self.machine.grows(command)
 
+    def weight(self, command: bytes) -> int:
+        """See `StateMachine`."""
+        return self.machine.weight(command)
+
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """See `StateMachine`."""
         return self.machine.refuse(why, tick)

@@ -77,7 +77,7 @@ async def test_many_handshakes_at_once_do_not_hold_the_event_loop() -> None:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
             address = await nursery.start(port.serve, ("127.0.0.1", 0))
-            callers = [await stack.enter_async_context(await trio.open_tcp_stream(*address)) for _ in range(30)]
+            callers = [await stack.enter_async_context(await trio.open_tcp_stream(*address)) for _ in range(130)]
             await trio.testing.wait_all_tasks_blocked(0.01)
             for caller in callers:
                 os.write(caller.socket.fileno(), data)
@@ -85,7 +85,7 @@ async def test_many_handshakes_at_once_do_not_hold_the_event_loop() -> None:
             while answered[-1] < len(callers):
                 await trio.lowlevel.checkpoint()
                 answered.append(sum(caller.socket.is_readable() for caller in callers))
-            assert len(set(answered)) > 8
+            assert 4 < len(set(answered)) < 40, "neither all at once, nor one in each pass"
             nursery.cancel_scope.cancel()
 
 
