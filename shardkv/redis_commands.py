@@ -387,6 +387,8 @@ def script_of(text: bytes) -> bytes:
 
 REPLY_BYTES = 64 << 20
 """The most bytes of values in the replies that are made together."""
+WORD_BYTES = 128
+"""What each argument, or key of a reply, counts in addition to its bytes. It takes about so much memory."""
 KEYS_TOGETHER = 64
 """How many keys to read at a time."""
 STEPS_TOGETHER = 128

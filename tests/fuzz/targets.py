@@ -52,7 +52,7 @@ from shardkv.raftlog.net import frames
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.redis_commands import SCRIPTS, RedisError, answers, glob, joined, key_commands
-from shardkv.redis_server import COMMAND_BYTES, CommandReader, encode
+from shardkv.redis_protocol import COMMAND_BYTES, CommandReader, encode
 from shardkv.router import Routing, decode_routing, encode_routing
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine

@@ -37,18 +37,8 @@ from shardkv.redis_commands import (
     glob,
     key_commands,
 )
-from shardkv.redis_server import (
-    COMMAND_BYTES,
-    LINE_BYTES,
-    NAME_BYTES,
-    STRANGER_BYTES,
-    STRANGER_COMMANDS,
-    TOO_LONG,
-    CommandReader,
-    _Connection,
-    _Kept,
-    encode,
-)
+from shardkv.redis_protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
+from shardkv.redis_server import NAME_BYTES, STRANGER_COMMANDS, _Connection, _Kept
 from shardkv.tools.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 
