@@ -7,7 +7,9 @@ from typing import Any
 
 from shardkv.redis_commands import WORD_BYTES, RedisError
 
-STRANGER_BYTES = 16 << 10
+STRANGER_WORDS = 10
+"""The most words in a command of a client that has not proved a token. HELLO needs seven."""
+STRANGER_BYTES = 4 << 10
 """The longest command of a client that has not proved a token ..."""
 COMMAND_BYTES = 4 << 20
 """... and of one that has. Also the most that it may send between MULTI and EXEC."""
@@ -118,11 +120,11 @@ class CommandReader:
             return None
         if data[begin] != 0x2A:
             # Quotes take long to read, and a stranger needs none.
-            words = data[begin:end].split() if self._stranger else _typed(data[begin:end])
+            words = data[begin:end].split(None, STRANGER_WORDS - 1) if self._stranger else _typed(data[begin:end])
             self._at = end + 1
             return words
         count = _number(data, begin, end, b"*")
-        if not -1 <= count <= (self.limit_bytes // WORD_BYTES if self._stranger else SKIPPED_WORDS):
+        if not -1 <= count <= (STRANGER_WORDS if self._stranger else SKIPPED_WORDS):
             raise RedisError("ERR Protocol error: invalid multibulk length")
         self._at = end + 1
         if count <= 0:

@@ -23,6 +23,7 @@ import select
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
+from time import perf_counter
 from typing import Any
 
 import trio
@@ -66,7 +67,9 @@ SPARE_FILES = 1024
 """How many files the rest of the peer may open."""
 READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
 EVENTS = 128
-"""From how many connections to read before the rest of the peer has its turn."""
+"""How many connections to take from `epoll` at a time."""
+TURN_S = 0.002
+"""After this long, no further connection is served until the rest of the peer has had its turn."""
 TOGETHER, TOGETHER_BYTES = 64, 256 << 10
 """The most commands of one connection, and their bytes, that are done together."""
 STRANGER_COMMANDS = 16
@@ -170,7 +173,7 @@ class _Connection:
 
     def _read(self) -> None:
         try:
-            data = os.read(self.fd, max(RECEIVE_BYTES, self.reader.wanted))
+            data = os.read(self.fd, max(min(RECEIVE_BYTES, self.reader.limit_bytes), self.reader.wanted))
         except BlockingIOError:
             return
         except OSError:
@@ -391,10 +394,7 @@ class RedisServer:
         """Read from the connections that have sent something."""
         while True:
             await trio.lowlevel.wait_readable(self.epoll.fileno())
-            for fd, events in self.epoll.poll(0, EVENTS):
-                if not self._open[fd].closed.is_set():
-                    self._open[fd].on_events(events)
-            self._give()
+            await self._serve_each([(self._open[fd], events) for fd, events in self.epoll.poll(0, EVENTS)])
 
     async def _continue(self) -> None:
         """Do the commands that had to wait for others of their connections."""
@@ -402,9 +402,19 @@ class RedisServer:
             await self._wake.wait()
             self._wake = trio.Event()
             ready, self._ready = self._ready, []
-            for connection in ready:
-                connection.go_on()
-            self._give()
+            await self._serve_each([(connection, WRITABLE) for connection in ready])
+
+    async def _serve_each(self, ready: Sequence[tuple[_Connection, int]]) -> None:
+        """Give connections their events, in turns of `TURN_S`."""
+        until = perf_counter() + TURN_S
+        for connection, events in ready:
+            if not connection.closed.is_set():
+                connection.on_events(events)
+            if perf_counter() >= until:
+                self._give()
+                await trio.lowlevel.checkpoint()
+                until = perf_counter() + TURN_S
+        self._give()
 
     def continue_soon(self, connection: _Connection) -> None:
         """A connection has more commands to do. Not now, because this may be a turn of the node."""
@@ -424,7 +434,8 @@ class RedisServer:
         try:
             reply = self._do(connection, words[0].upper(), words[1:])
         except RedisError as error:
-            reply, connection.broken = error, True
+            # Its traceback has this frame. That cycle would keep the words until the garbage collector comes.
+            reply, connection.broken = RedisError(*error.args), True
         if not connection.busy:
             connection.reply(reply)
 
@@ -555,7 +566,7 @@ class RedisServer:
         except KvError as error:
             reply = error_of(error)
         except RedisError as error:
-            reply = error
+            reply = RedisError(*error.args)  # see `begin`
         connection.finish([reply])
 
     # --- commands about the connection ---------------------------------------------------------------------------------

@@ -1,0 +1,57 @@
+"""No Redis client may stop a peer, or fill its memory. These tests count work; they measure no time."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+from shardkv import redis_server
+from shardkv.redis_protocol import STRANGER_WORDS, CommandReader
+from shardkv.redis_server import READABLE, _Connection
+from tests.shardkv.served import Cluster
+from tests.shardkv.test_redis import LEADER, asked
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    cluster = Cluster(2)
+    yield cluster
+    cluster.end()
+
+
+def test_a_stranger_may_not_send_many_words(cluster: Cluster) -> None:
+    assert b"invalid multibulk length" in asked(cluster, b"*%d\r\n" % (STRANGER_WORDS + 1), known=False)
+    reader = CommandReader()
+    reader.feed(b"a " * 1000 + b"\n")
+    assert len(reader.next() or []) == STRANGER_WORDS
+
+
+def test_a_refused_command_is_freed_at_once(cluster: Cluster) -> None:
+    server, words = cluster.redis_servers[LEADER], [b"GET", b"a"]
+    gc.collect(0)
+    before = sys.getrefcount(words)
+    server.begin(_Connection(server, -1, 0), words)
+    assert sys.getrefcount(words) == before
+
+
+class Turns(trio.abc.Instrument):
+    """Counts how often the loop has gone round."""
+
+    count = 0
+
+    def before_io_wait(self, timeout: float) -> None:
+        self.count += 1
+
+
+def test_the_peer_goes_on_between_slow_connections(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redis_server, "TURN_S", 0)
+    turns, seen = Turns(), set()
+    slow: Any = SimpleNamespace(closed=trio.Event(), on_events=lambda _: seen.add(turns.count))
+    trio.run(cluster.redis_servers[LEADER]._serve_each, [(slow, READABLE)] * 20, instruments=[turns])
+    assert len(seen) == 20
