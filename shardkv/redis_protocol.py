@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
+import re
 from typing import Any
 
 from shardkv.redis_commands import WORD_BYTES, RedisError
@@ -141,12 +141,23 @@ def _number(data: bytes, at: int, end: int, kind: bytes) -> int:
         return -2
 
 
+_QUOTED = re.compile(rb"""\\(.)|'([^']*+)'|"((?:[^"\\]++|\\.)*+)["]""")
+_WORD = re.compile(rb"""(?:[^\s'"\\]++|\\.|'[^']*+'|"(?:[^"\\]++|\\.)*+")++""")
+_LINE = re.compile(rb"(?:\s++|%b)*+" % _WORD.pattern)
+_ESCAPED = re.compile(rb'\\(["\\])')
+
+
 def _typed(line: bytes) -> list[bytes]:
-    """The words of a line, as a person has typed it."""
-    try:
-        return [word.encode("latin-1") for word in shlex.split(line.decode("latin-1"))]
-    except ValueError:
-        raise RedisError("ERR Protocol error: unbalanced quotes in request") from None
+    """The words of a line, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
+    if not _LINE.fullmatch(line):
+        raise RedisError("ERR Protocol error: unbalanced quotes in request")
+    # A line has no newline, so that can stand between the words while their quotes are removed.
+    words = b"\n".join(_WORD.findall(line))
+    return _QUOTED.sub(_unquoted, words).split(b"\n") if words else []
+
+
+def _unquoted(found: re.Match[bytes]) -> bytes:
+    return b"".join(_ESCAPED.split(found[3])) if found[3] else found[1] or found[2] or b""
 
 
 ABORTED = object()

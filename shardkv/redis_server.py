@@ -74,6 +74,8 @@ TOGETHER, TOGETHER_BYTES = 64, 256 << 10
 """The most commands of one connection, and their bytes, that are done together."""
 STRANGER_COMMANDS = 16
 """A client that has sent so many commands, and has not proved a token, is disconnected."""
+TOKENS_S = 1.0
+"""How often to look for connections whose token was removed."""
 NAME_BYTES = 1024
 """The longest name that a client may give itself."""
 VERSION = b"7.2.0"
@@ -359,6 +361,7 @@ class RedisServer:
             async with trio.open_nursery() as self._nursery:
                 self._nursery.start_soon(self._read)
                 self._nursery.start_soon(self._continue)
+                self._nursery.start_soon(self._check_tokens)
                 await trio.serve_listeners(self._connection, listeners)
 
     async def _connection(self, stream: trio.SocketStream) -> None:
@@ -389,6 +392,14 @@ class RedisServer:
                 self._strangers.pop(connection, None)
                 self.arriving.note(connection, 0)
                 self.unread.note(connection, 0)
+
+    async def _check_tokens(self) -> None:
+        while self._access is not None:
+            await trio.sleep(TOKENS_S)
+            for connection in list(self._open.values()):
+                if connection.token and self._access.find(connection.token) is None:
+                    connection.close("its token was withdrawn")
+                    await trio.lowlevel.checkpoint()
 
     async def _read(self) -> None:
         """Read from the connections that have sent something."""

@@ -474,7 +474,7 @@ def test_only_tokens_of_the_cluster_get_in(shared: Cluster) -> None:
         with pytest.raises(redis.exceptions.NoPermissionError, match="role write"):
             client.set("a", 1)
         shared.access.grant({})  # the token is withdrawn
-        with pytest.raises(redis.AuthenticationError):
+        with pytest.raises(redis.ConnectionError):  # NOAUTH, or closed already
             client.get("a")
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import cProfile
 import gc
+import shlex
 import sys
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -10,12 +12,17 @@ from typing import Any
 
 import pytest
 import trio
+from hypothesis import given
+from hypothesis import strategies as st
 
 from shardkv import redis_server
-from shardkv.redis_protocol import STRANGER_WORDS, CommandReader
+from shardkv.raftlog.net.access import Role
+from shardkv.redis_commands import RedisError
+from shardkv.redis_protocol import STRANGER_WORDS, CommandReader, _typed
 from shardkv.redis_server import READABLE, _Connection
+from shardkv.tools.settings import new_token
 from tests.shardkv.served import Cluster
-from tests.shardkv.test_redis import LEADER, asked
+from tests.shardkv.test_redis import LEADER, asked, logged_in
 
 
 @pytest.fixture
@@ -55,3 +62,34 @@ def test_the_peer_goes_on_between_slow_connections(cluster: Cluster, monkeypatch
     slow: Any = SimpleNamespace(closed=trio.Event(), on_events=lambda _: seen.add(turns.count))
     trio.run(cluster.redis_servers[LEADER]._serve_each, [(slow, READABLE)] * 20, instruments=[turns])
     assert len(seen) == 20
+
+
+def reader_of(cluster: Cluster) -> str:
+    """A new token with the role read."""
+    token = new_token()
+    cluster.access.grant({token.verifier: Role.READ})
+    return token.text
+
+
+def test_a_removed_token_loses_its_connections(cluster: Cluster) -> None:
+    with logged_in(cluster, f"AUTH {reader_of(cluster)}\n".encode(), known=False) as connection:
+        assert connection.recv(99) == b"+OK\r\n"
+        cluster.access.grant({})
+        assert connection.recv(99) == b""
+
+
+def test_a_line_is_not_read_letter_by_letter() -> None:
+    with cProfile.Profile() as profile:
+        _typed(b"a" * 30_000 + b' "' + b"a" * 30_000 + b'"')
+    assert sum(entry.callcount for entry in profile.getstats()) < 1000
+
+
+@given(st.text("a \r'\"\\", max_size=12))
+def test_quotes_are_as_in_a_shell(line: str) -> None:
+    try:
+        wanted = [word.encode() for word in shlex.split(line)]
+    except ValueError:
+        with pytest.raises(RedisError, match="unbalanced"):
+            _typed(line.encode())
+    else:
+        assert _typed(line.encode()) == wanted
