@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.arguments import key_bytes
-from shardkv.client import Client, call_each
+from shardkv.client import Client, Row, call_each
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
 from shardkv.protocol import (
@@ -395,6 +395,11 @@ STEPS_TOGETHER = 128
 """The most steps in one transaction, unless they must be one."""
 
 
+def size_of(words: Sequence[bytes]) -> int:
+    """About how much memory some words take, in bytes."""
+    return sum(map(len, words)) + WORD_BYTES * len(words)
+
+
 def joined(steps: Sequence[Step]) -> tuple[Put | Transact, Callable[[Any], list[Any]]]:
     """One command for some steps, and how to get their results from its reply."""
     if len(steps) == 1:
@@ -575,13 +580,17 @@ class KeyCalls:
         prefix, matches = glob(pattern)
         found: list[bytes] = []
         size = 0
-        async for row in client.scan(prefix=prefix):
-            if matches(row.key):
-                found.append(row.key)
-                size += len(row.key)
+        stop = prefix_stop(key_bytes(prefix))
+        for shard in range(await client.shards()):  # `client.scan` would keep a page of each shard
+            start: bytes | None = prefix
+            while start is not None:
+                rows, start = await client.page(shard, start, stop, SCAN_ROWS)
+                keys = await _matching(rows, matches, len(pattern))
+                found += keys
+                size += size_of(keys)
                 if size > REPLY_BYTES:
                     raise RedisError("ERR too many keys for one reply: use SCAN")
-        return found
+        return sorted(found)
 
     async def scan(self, client: Client, cursor: bytes, *options: bytes) -> list[Any]:
         """SCAN: where to continue, and some keys."""
@@ -589,7 +598,8 @@ class KeyCalls:
         left = min(integer(given.get(b"COUNT", b"10")), SCAN_ROWS)
         if len(options) % 2 or left < 1 or not given.keys() <= {b"MATCH", b"COUNT", b"TYPE"}:
             raise RedisError(SYNTAX)
-        prefix, matches = glob(given.get(b"MATCH", b"*"))
+        pattern = given.get(b"MATCH", b"*")
+        prefix, matches = glob(pattern)
         shard, start = self._place(integer(cursor), prefix)
         if given.get(b"TYPE", b"string").lower() != b"string":
             return [b"0", []]
@@ -597,7 +607,7 @@ class KeyCalls:
         found: list[bytes] = []
         while left > 0 and shard < shards:
             rows, after = await client.page(shard, start, stop, left)
-            found += [row.key for row in rows if matches(row.key)]
+            found += await _matching(rows, matches, len(pattern))
             left -= len(rows)
             shard, start = (shard + 1, prefix) if after is None else (shard, after)
         return [b"%d" % (self._cursor(shard, start, integer(cursor)) if shard < shards else 0), found]
@@ -687,6 +697,8 @@ async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
 
 PATTERN_BYTES = 1024
 """The longest pattern. Much longer ones would stop the peer while they are read."""
+MATCH_WORK = 200_000
+"""Bytes of keys times bytes of the pattern, after which others have their turn. That takes at most about 1 ms."""
 _SPECIAL = re.compile(rb"[*?\[\\]")
 _TOKEN = re.compile(rb"\*+|\?|\[((?:\\.|[^\\\]])*)\]?|\\?(.)", re.DOTALL)
 
@@ -712,6 +724,20 @@ def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
         # take for ever.
         first += b"".join(b"(?>.*?%b)" % piece for piece in others[:-1]) + b".*" + others[-1]
     return prefix, re.compile(first, re.DOTALL).fullmatch
+
+
+async def _matching(rows: Sequence[Row], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:
+    """The keys that match."""
+    found = []
+    work = 0
+    for row in rows:
+        if matches(row.key):
+            found.append(row.key)
+        work += len(row.key) * pattern_bytes
+        if work >= MATCH_WORK:
+            work = 0
+            await trio.lowlevel.checkpoint()
+    return found
 
 
 def _one_of(inside: bytes) -> bytes:

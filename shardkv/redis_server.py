@@ -54,6 +54,7 @@ from shardkv.redis_commands import (
     joined,
     key_commands,
     script_of,
+    size_of,
     watched,
 )
 from shardkv.redis_protocol import ABORTED, COMMAND_BYTES, TOO_LONG, CommandReader, encode
@@ -459,7 +460,7 @@ class RedisServer:
         self._allow(connection, entry.role)
         entry.check(name, words)
         if connection.queued is not None and words:
-            connection.queued_bytes += sum(map(len, words)) + WORD_BYTES * len(words)
+            connection.queued_bytes += size_of(words)
             if connection.queued_bytes > COMMAND_BYTES:
                 connection.queued.clear()
                 connection.queued_bytes = COMMAND_BYTES

@@ -16,8 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv import redis_server
+from shardkv.client import Row
 from shardkv.raftlog.net.access import Role
-from shardkv.redis_commands import RedisError
+from shardkv.redis_commands import KeyCalls, RedisError
 from shardkv.redis_protocol import STRANGER_WORDS, CommandReader, _typed
 from shardkv.redis_server import READABLE, _Connection
 from shardkv.tools.settings import new_token
@@ -93,3 +94,20 @@ def test_quotes_are_as_in_a_shell(line: str) -> None:
             _typed(line.encode())
     else:
         assert _typed(line.encode()) == wanted
+
+
+class LongKeys:
+    """Stands for a client that never has to wait."""
+
+    async def shards(self) -> int:
+        return 1
+
+    async def page(self, *_: Any) -> tuple[list[Row], None]:
+        return [Row(b"a" * 400, b"", 1)] * 50, None
+
+
+@pytest.mark.parametrize("words", [[b"KEYS"], [b"SCAN", b"0", b"MATCH"]])
+def test_the_peer_goes_on_while_a_slow_pattern_is_matched(words: list[bytes]) -> None:
+    turns, pattern = Turns(), b"*" + b"[^xz]" * 200 + b"x*"
+    trio.run(KeyCalls().table[words[0]].do, LongKeys(), *words[1:], pattern, instruments=[turns])
+    assert turns.count >= 50
