@@ -14,7 +14,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import sha1
-from itertools import groupby
+from itertools import groupby, takewhile
 from random import SystemRandom
 from typing import Any, NamedTuple
 
@@ -22,6 +22,7 @@ import trio
 
 from shardkv.arguments import key_bytes
 from shardkv.client import Client, Row, call_each
+from shardkv.client_session import result_of
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
 from shardkv.protocol import (
@@ -31,6 +32,7 @@ from shardkv.protocol import (
     AddStep,
     AppendStep,
     Check,
+    Code,
     DeleteStep,
     ExpireStep,
     GetStep,
@@ -51,6 +53,7 @@ class RedisError(Exception):
 
 
 SYNTAX = "ERR syntax error"
+TOO_MANY_STEPS = f"ERR a transaction has at most {MAX_STEPS} checks and steps"
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 
 
@@ -158,6 +161,8 @@ def wrong_number(name: bytes) -> RedisError:
 def _pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
     if len(words) % 2:
         raise wrong_number(name)
+    if len(words) > 2 * MAX_STEPS:
+        raise RedisError(TOO_MANY_STEPS)
     return list(zip(words[::2], words[1::2], strict=True))
 
 
@@ -385,7 +390,7 @@ def script_of(text: bytes) -> bytes:
 
 # --- to do actions ---------------------------------------------------------------------------------------------------
 
-REPLY_BYTES = 64 << 20
+REPLY_BYTES = 8 << 20
 """The most bytes of values in the replies that are made together."""
 WORD_BYTES = 128
 """What each argument, or key of a reply, counts in addition to its bytes. It takes about so much memory."""
@@ -417,6 +422,27 @@ def answers(actions: Sequence[Action], results: Sequence[Any]) -> list[Any]:
     return [action.answer([next(left) for _ in action.steps]) for action in actions]
 
 
+class TooLarge(RedisError):
+    """The values of some reads have more than `REPLY_BYTES`."""
+
+
+def rows_in(replies: list[list[Any]]) -> list[Any]:
+    """The results of `GetStep`s from the reply to GET_MANY, up to the first key that was not read."""
+    read = takewhile(lambda reply: reply[0] in (Code.OK, Code.NO_KEY), replies)
+    return [[*reply[1:], None] if reply[0] == Code.OK else None for reply in read]
+
+
+async def _get_some(client: Client, keys: Sequence[bytes]) -> list[Any]:
+    """The results of `GetStep`s for the first keys, at least one. They are read at one moment, in one group, and have at
+    most 1 MiB. (`Client.get_many` has no such limit.) Raises `KvError`."""
+    if len(keys) > 1:
+        reply = await client.read(Method.GET_MANY, [list(keys)], keys[0])
+        if rows := rows_in(result_of(reply, uncertain=False)):
+            return rows
+    reply = await client.read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
+    return [None if reply.code is Code.NO_KEY else [result_of(reply, uncertain=False), reply.fields[1], None]]
+
+
 class Job:
     """Some actions that a client does at once. In each shard their steps are a transaction, in the order of the actions. Only
     steps that are transactions themselves are all or nothing across several keys. When `gone` returns true, nobody wants the
@@ -430,9 +456,11 @@ class Job:
         self._results: list[Any] = [None] * len(self._steps)
         self._errors: dict[int, KvError] = {}
         """By the numbers of the actions."""
+        self._size = 0
+        """How many bytes of values it keeps."""
 
     async def replies(self) -> list[Any]:
-        """Do them, and return their replies."""
+        """Do them, and return their replies. Raises `TooLarge`."""
         match self._actions[0].read:
             case Method.GET:
                 await self._get_all()
@@ -463,32 +491,32 @@ class Job:
         """These actions have failed. If the outcome of one was unknown already, it stays so."""
         for owner in owners:
             if not isinstance(self._errors.get(owner), Maybe):
-                self._errors[owner] = error
+                self._errors[owner] = error.with_traceback(None)  # which has this job: a cycle
 
     async def _get_all(self) -> None:
-        size = 0
         for part in self._parts():
-            if size > REPLY_BYTES:
-                too_large = Refused(f"the values have more than {REPLY_BYTES >> 20} MiB")
-                self._fail([self._steps[number][0] for number in part], too_large)
-                continue
-            keys = []
-            for owner, step in [self._steps[number] for number in part]:
-                try:
-                    keys.append(key_bytes(step.key))
-                except Refused as refused:
-                    self._errors[owner] = refused
-            found = await self._client.get_many(keys)
+            groups: defaultdict[int, list[int]] = defaultdict(list)
             for number in part:
                 owner, step = self._steps[number]
-                match found.get(step.key):
-                    case None | NoKey():
-                        pass
-                    case KvError() as error:
-                        self._errors[owner] = error
-                    case (value, version):
-                        size += len(value)
-                        self._results[number] = [value, version, None]
+                try:
+                    groups[self._client.router.owner(key_bytes(step.key))].append(number)
+                except Refused as refused:
+                    self._fail([owner], refused)
+            await call_each(map(tuple, groups.values()), self._get_in_group)
+            if self._size > REPLY_BYTES:
+                raise TooLarge(f"ERR the values have more than {REPLY_BYTES >> 20} MiB: read fewer keys at a time")
+
+    async def _get_in_group(self, numbers: Sequence[int]) -> None:
+        while numbers and self._size <= REPLY_BYTES:
+            try:
+                rows = await _get_some(self._client, [self._steps[number][1].key for number in numbers])
+            except KvError as error:
+                self._fail([self._steps[number][0] for number in numbers], error)
+                return
+            for number, row in zip(numbers, rows, strict=False):
+                self._results[number] = row
+                self._size += len(row[0]) if row else 0
+            numbers = numbers[len(rows) :]
 
     async def _find_ttl(self, number: int) -> None:
         owner, step = self._steps[number]
@@ -498,7 +526,7 @@ class Job:
         except NoKey:
             pass
         except KvError as error:
-            self._errors[owner] = error
+            self._fail([owner], error)
 
     async def _write_all(self) -> None:
         """All shards at once."""
@@ -684,12 +712,12 @@ class KeyCalls:
 
 async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
     """WATCH: the versions of keys, 0 for those that are missing."""
-    versions = {}
-    for at in range(0, len(keys), KEYS_TOGETHER):
-        for key, row in (await client.get_many(keys[at : at + KEYS_TOGETHER])).items():
-            if isinstance(row, KvError) and not isinstance(row, NoKey):
-                raise row
-            versions[key] = 0 if isinstance(row, NoKey) else row.version
+    versions: dict[bytes, int] = {}
+    left = sorted(map(key_bytes, keys), key=client.router.owner)
+    while left:
+        found = [row[1] if row else 0 for row in await _get_some(client, left[:KEYS_TOGETHER])]
+        versions.update(zip(left, found, strict=False))
+        del left[: len(found)]
     return versions
 
 

@@ -20,6 +20,7 @@ import hmac
 import os
 import resource
 import select
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
@@ -30,7 +31,7 @@ import trio
 
 from shardkv.client import Client, make_client
 from shardkv.errors import KvError, Maybe
-from shardkv.protocol import MAX_STEPS, Check, Code, Method, Step, Transact, encode_command
+from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Step, Transact, encode_command
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
@@ -41,18 +42,22 @@ from shardkv.redis_commands import (
     ANY,
     EXTEND,
     SCRIPTS,
+    STEPS_TOGETHER,
     SYNTAX,
+    TOO_MANY_STEPS,
     WORD_BYTES,
     Action,
     Entry,
     Job,
     KeyCalls,
     RedisError,
+    TooLarge,
     answers,
     error_of,
     integer,
     joined,
     key_commands,
+    rows_in,
     script_of,
     size_of,
     watched,
@@ -73,6 +78,9 @@ TURN_S = 0.002
 """After this long, no further connection is served until the rest of the peer has had its turn."""
 TOGETHER, TOGETHER_BYTES = 64, 256 << 10
 """The most commands of one connection, and their bytes, that are done together."""
+LARGE_AT_ONCE, LARGE_BYTES = 3, 8 << 20
+"""How many commands on many keys are done at once for one token, and the bytes of their keys and of those that wait."""
+TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys wait for this token"
 STRANGER_COMMANDS = 16
 """A client that has sent so many commands, and has not proved a token, is disconnected."""
 TOKENS_S = 1.0
@@ -140,6 +148,8 @@ class _Connection:
         """One of them was wrong."""
         self.watched: dict[bytes, int] = {}
         """The versions of the keys that the client watches; 0 if they were missing."""
+        self.one_by_one: list[Action] = []
+        """Reads that were too large together. They come before the next command."""
         self._next: list[bytes] | None = None
         """A command that was given back."""
         self._replies: list[bytes] = []
@@ -155,6 +165,7 @@ class _Connection:
         """Close it soon. Commands that are being done still take effect."""
         if why:
             self.server.troubles(f"a Redis client was disconnected: {why}", why)
+        self._rest = b""
         self.closed.set()
         self.known.set()
 
@@ -192,7 +203,12 @@ class _Connection:
         self.resumes = False
         self.flush()
         for _ in range(TOGETHER):
-            if self.busy or self._rest or self.ends or self.closed.is_set() or (words := self._next_or_end()) is None:
+            if self.busy or self._rest or self.ends or self.closed.is_set():
+                break
+            if self.one_by_one:
+                self.server.ask(self, [self.one_by_one.pop(0)])
+                break
+            if (words := self._next_or_end()) is None:
                 break
             if words:
                 self.server.begin(self, words)
@@ -235,7 +251,7 @@ class _Connection:
         if not self.closed.is_set():
             for value in replies:
                 self.reply(value)
-            if self._next is not None or self.reader.waiting:
+            if self.one_by_one or self._next is not None or self.reader.waiting:
                 self.resumes = True
                 self.server.continue_soon(self)
             self.flush()
@@ -310,9 +326,33 @@ _ROWS: dict[Method, Callable[..., list[Any]]] = {
 
 def _rows(replies: list[list[Any]]) -> list[Any] | None:
     """The same for GET_MANY. None if some keys were left out."""
-    if any(reply[0] not in (Code.OK, Code.NO_KEY) for reply in replies):
-        return None
-    return [[*reply[1:], None] if reply[0] == Code.OK else None for reply in replies]
+    rows = rows_in(replies)
+    return rows if len(rows) == len(replies) else None
+
+
+class _Share:
+    """The commands on many keys of one token. Each takes much time and memory, so few are done at once."""
+
+    def __init__(self) -> None:
+        self._places = trio.Semaphore(LARGE_AT_ONCE)
+        self._size = 0
+
+    async def run(self, size: int, call: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        """Make a call when it has its turn. Its command has `size` bytes. Raises `RedisError` if it cannot wait."""
+        if self._size + size > LARGE_BYTES:
+            raise RedisError(TRY_AGAIN)
+        self._size += size
+        try:
+            with trio.move_on_after(DEADLINE_S) as waiting:
+                await self._places.acquire()
+            if waiting.cancelled_caught:
+                raise RedisError(TRY_AGAIN)
+            try:
+                return await call(*args)
+            finally:
+                self._places.release()
+        finally:
+            self._size -= size
 
 
 class RedisServer:
@@ -344,6 +384,7 @@ class RedisServer:
         self._open: dict[int, _Connection] = {}
         self._strangers: dict[_Connection, None] = {}
         """Those that have not proved a token."""
+        self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
         self._asked: list[_Request] = []
         """What the node gets next."""
         self._ready: list[_Connection] = []
@@ -470,7 +511,7 @@ class RedisServer:
         if connection.queued is not None and name not in _WITHIN_MULTI:
             raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
         if name in self._calls.table:
-            return self._call(connection, entry.do, connection.client, *words)
+            return self._call_large(connection, words, entry.do, connection.client, *words)
         return entry.do(connection, *words)
 
     def _allow(self, connection: _Connection, needed: Role) -> None:
@@ -490,10 +531,14 @@ class RedisServer:
         actions = [action]
         if connection.reader.waiting:
             self._add_similar(connection, actions)
+        self.ask(connection, actions)
+        return None
+
+    def ask(self, connection: _Connection, actions: Sequence[Action]) -> None:
+        """Begin some actions of the same kind, which the client's role allows."""
         connection.busy = True
         if not self._ask_node(connection, actions):
             self._nursery.start_soon(self._ask_client, connection, actions)
-        return None
 
     def _add_similar(self, connection: _Connection, actions: list[Action]) -> None:
         """Take the next commands too, as long as they are of the same kind."""
@@ -506,7 +551,7 @@ class RedisServer:
                     connection.give_back(words)
                     return
                 actions.append(action)
-                size += sum(map(len, words))
+                size += size_of(words)
 
     def _similar(self, connection: _Connection, words: list[bytes], read: Method | None) -> Action | None:
         """The action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
@@ -549,7 +594,9 @@ class RedisServer:
         """The request to this peer's own node for some steps, and how to get their results from its reply. None if the
         group does not serve all keys, or if it takes several requests."""
         router, first = self._router, steps[0].key
-        if self._node is None or any(router.owner(step.key) != self._node[0] for step in steps):
+        if self._node is None or len(steps) > MAX_PAGE_ROWS:
+            return None
+        if any(router.owner(step.key) != self._node[0] for step in steps):
             return None
         if read is None:
             if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
@@ -561,11 +608,24 @@ class RedisServer:
         return (Method.GET_MANY, [[step.key for step in steps]], _rows) if read is Method.GET else None
 
     async def _ask_client(self, connection: _Connection, actions: Sequence[Action]) -> None:
+        async def job() -> list[Any]:
+            return await Job(connection.client, actions, connection.closed.is_set).replies()
+
+        keys = [step.key for action in actions for step in action.steps]
+        many = len(keys) > (1 if actions[0].read else STEPS_TOGETHER)
         try:
-            replies = await Job(connection.client, actions, connection.closed.is_set).replies()
+            replies = await (self._shares[connection.token].run(size_of(keys), job) if many else job())
         except KvError as error:
             replies = [error_of(error)] * len(actions)
+        except RedisError as error:
+            replies = [RedisError(*error.args)] * len(actions)  # see `begin`
+            if isinstance(error, TooLarge) and len(actions) > 1:
+                connection.one_by_one, replies = list(actions), []
         connection.finish(replies)
+
+    def _call_large(self, connection: _Connection, words: Sequence[bytes], *call: Any) -> None:
+        """As `_call`, for a command on many keys. It keeps `words` while it waits for its turn."""
+        self._call(connection, self._shares[connection.token].run, size_of(words), *call)
 
     def _call(self, connection: _Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Begin a command that needs several calls."""
@@ -603,7 +663,7 @@ class RedisServer:
             b"MULTI": Entry(_multi, 0, 0, read),
             b"EXEC": Entry(self._exec, 0, 0, read),
             b"DISCARD": Entry(_discard, 0, 0, read),
-            b"WATCH": Entry(lambda caller, *keys: self._call(caller, _watch, caller, keys), 1, ANY, read),
+            b"WATCH": Entry(lambda caller, *keys: self._call_large(caller, keys, _watch, caller, keys), 1, ANY, read),
             b"UNWATCH": Entry(_unwatch, 0, 0, read),
             TOO_LONG: Entry(_too_long, 0, 0, read),
         }
@@ -695,6 +755,8 @@ class RedisServer:
         command = Transact(checks, tuple(step for action in queued for step in action.steps))
         if not (checks or command.steps):
             return []
+        if len(checks) + len(command.steps) > MAX_STEPS:
+            raise RedisError(TOO_MANY_STEPS)
         return self._call(connection, _execute, connection.client, queued, command)
 
 

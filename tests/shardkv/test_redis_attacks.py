@@ -14,16 +14,18 @@ import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from shardkv import redis_server
 from shardkv.client import Row
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Role
 from shardkv.redis_commands import KeyCalls, RedisError
 from shardkv.redis_protocol import STRANGER_WORDS, CommandReader, _typed
-from shardkv.redis_server import READABLE, _Connection
+from shardkv.redis_server import LARGE_AT_ONCE, LARGE_BYTES, READABLE, _Connection, _Share
 from shardkv.tools.settings import new_token
 from tests.shardkv.served import Cluster
-from tests.shardkv.test_redis import LEADER, asked, logged_in
+from tests.shardkv.test_redis import LEADER, OTHER, asked, connected, logged_in, said
 
 
 @pytest.fixture
@@ -111,3 +113,50 @@ def test_the_peer_goes_on_while_a_slow_pattern_is_matched(words: list[bytes]) ->
     turns, pattern = Turns(), b"*" + b"[^xz]" * 200 + b"x*"
     trio.run(KeyCalls().table[words[0]].do, LongKeys(), *words[1:], pattern, instruments=[turns])
     assert turns.count >= 50
+
+
+@pytest.mark.parametrize("peer", [LEADER, OTHER])
+def test_a_reply_is_limited_but_a_pipeline_is_not(cluster: Cluster, peer: int) -> None:
+    values = {f"k{number}": bytes([number]) * (1 << 20) for number in range(9)}
+    with connected(cluster, peer) as client, client.pipeline(transaction=False) as pipe:
+        for key, value in values.items():
+            client.set(key, value)
+            pipe.get(key)
+        assert client.mget(list(values)[:8]) == list(values.values())[:8]
+        assert "more than 8 MiB" in said(client, "MGET", *["k0"] * 9)
+        assert pipe.delete("k8").execute() == [*values.values(), 1]
+
+
+def test_keys_are_read_alone_if_their_shard_has_moved(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = cluster.box.read
+
+    def moved(method: Method, *args: Any) -> Any:
+        return [Code.OK, [[Code.WRONG_GROUP]] * len(args[0])] if method is Method.GET_MANY else read(method, *args)
+
+    monkeypatch.setattr(cluster.box, "read", moved)
+    with connected(cluster) as client:
+        client.set("a", 1)
+        assert client.mget("a", "b", "a") == [b"1", None, b"1"]
+
+
+def test_commands_on_many_keys_need_a_place(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redis_server, "LARGE_BYTES", 0)
+    with connected(cluster, OTHER) as client:
+        for line in ("MGET a b", "EXISTS a b", "WATCH a b", "KEYS *", "SCAN 0", "DEL" + " a" * 200):
+            assert "too many commands" in said(client, *line.split())
+        assert client.get("a") is None
+
+
+def test_a_token_has_few_places_and_gets_them_back() -> None:
+    async def main() -> None:
+        share, end = _Share(), trio.Event()
+        async with trio.open_nursery() as nursery:
+            for _ in range(LARGE_AT_ONCE):
+                nursery.start_soon(share.run, 1, end.wait)
+            await wait_all_tasks_blocked()
+            with pytest.raises(RedisError, match="TRYAGAIN"):
+                await share.run(1, trio.lowlevel.checkpoint)
+            end.set()
+        await share.run(LARGE_BYTES, end.wait)
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
