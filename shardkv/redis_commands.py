@@ -94,11 +94,12 @@ ANY = 1 << 20
 
 class Action(NamedTuple):
     """What a command does. `answer` makes the reply from the results of the steps. If `read` is GET or TTL, all steps are
-    `GetStep`s, and need only what this call returns."""
+    `GetStep`s, and need only what this call returns. `needs_ttl`: the reply says when a key expires."""
 
     steps: tuple[Step, ...]
     answer: Callable[[list[Any]], Any]
     read: Method | None = None
+    needs_ttl: bool = False
 
 
 def key_commands(wall_ms: Callable[[], int]) -> dict[bytes, Entry]:
@@ -218,7 +219,8 @@ def _about(key: bytes, answer: Callable[[Any], Any]) -> Action:
 
 def _left(key: bytes, shown: Callable[[int], int]) -> Action:
     """How long a key lives: -1 if it does not expire, -2 if it is missing."""
-    return _about(key, lambda row: -2 if row is None else -1 if row[2] is None else shown(max(row[2], 0)))
+    action = _about(key, lambda row: -2 if row is None else -1 if row[2] is None else shown(max(row[2], 0)))
+    return action._replace(needs_ttl=True)
 
 
 # --- commands that write ---------------------------------------------------------------------------------------------
@@ -719,6 +721,21 @@ async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
         versions.update(zip(left, found, strict=False))
         del left[: len(found)]
     return versions
+
+
+async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[Any]:
+    """The results of `GetStep`s in one shard at one moment, without a write, and without the times until they expire."""
+    shards = await client.shards()
+    if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
+        raise SeveralShards("the keys are in several shards")
+    distinct = list(dict.fromkeys(keys))
+    for _ in range(2):  # the first attempt may only find out where the shard is now
+        found = dict(zip(distinct, await _get_some(client, distinct), strict=False))
+        if len(found) == len(distinct) and sum(len(found[key][0]) for key in keys if found[key]) <= REPLY_BYTES:
+            return [found[key] for key in keys]
+    raise RedisError(
+        "ERR the keys cannot be read at one moment: their values have more than 1 MiB, or their shard moves"
+    )
 
 
 # --- patterns --------------------------------------------------------------------------------------------------------

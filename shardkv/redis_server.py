@@ -57,6 +57,7 @@ from shardkv.redis_commands import (
     integer,
     joined,
     key_commands,
+    read_at_once,
     rows_in,
     script_of,
     size_of,
@@ -757,7 +758,16 @@ class RedisServer:
             return []
         if len(checks) + len(command.steps) > MAX_STEPS:
             raise RedisError(TOO_MANY_STEPS)
-        return self._call(connection, _execute, connection.client, queued, command)
+        with suppress(RedisError):
+            self._allow(connection, Role.WRITE)
+            return self._call(connection, _execute, connection.client, queued, command)
+        # A transaction is an entry of the log, also if it only reads. A reader must not cause one.
+        if any(action.read is None or action.needs_ttl for action in queued):
+            raise RedisError(
+                "NOPERM in MULTI, the role read can neither write nor ask when a key expires. Ask without MULTI"
+            )
+        keys = [*watched, *(step.key for step in command.steps)]
+        return self._call_large(connection, keys, _execute_reads, connection.client, queued, keys, [*watched.values()])
 
 
 def _allow_files(wanted: int) -> int:
@@ -774,6 +784,13 @@ _WITHIN_MULTI = (b"EXEC", b"DISCARD", b"EVAL", b"EVALSHA", b"QUIT")
 async def _execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
     holds, *results = await client.write(command)
     return answers(queued, results) if holds else ABORTED
+
+
+async def _execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
+    """The first keys are watched, and must have these versions. The others are those of the steps."""
+    rows = await read_at_once(client, keys)
+    holds = [row[1] if row else 0 for row in rows[: len(versions)]] == versions
+    return answers(queued, rows[len(versions) :]) if holds else ABORTED
 
 
 async def _watch(connection: _Connection, keys: Sequence[bytes]) -> str:

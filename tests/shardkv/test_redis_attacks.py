@@ -11,6 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import redis
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
@@ -160,3 +161,32 @@ def test_a_token_has_few_places_and_gets_them_back() -> None:
         await share.run(LARGE_BYTES, end.wait)
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("peer", [LEADER, OTHER])
+def test_a_reader_never_causes_a_write(cluster: Cluster, peer: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    run, writes = cluster.box.run, []
+
+    def counted(operation: Any) -> Any:
+        writes.append(operation)
+        return run(operation)
+
+    monkeypatch.setattr(cluster.box, "run", counted)
+    token = reader_of(cluster)
+    with connected(cluster) as writer, connected(cluster, peer, password=token) as reader, reader.pipeline() as pipe:
+        writer.set("{a}1", 1)
+        writer.set("{a}large", bytes(1 << 20))
+        writes.clear()
+        pipe.watch("{a}1", "{a}2")
+        pipe.multi()
+        assert pipe.get("{a}1").exists("{a}1", "{a}2").mget("{a}2", "{a}1").execute() == [b"1", 1, [None, b"1"]]
+        for line, error in (("TTL a", "without MULTI"), ("MGET {a}1 {a}large", "1 MiB"), ("MGET a b c d e", "slot")):
+            pipe.execute_command(*line.split())
+            with pytest.raises(redis.ResponseError, match=error):
+                pipe.execute()
+        assert not writes
+        pipe.watch("{a}2")
+        writer.set("{a}2", 2)
+        pipe.multi()
+        with pytest.raises(redis.WatchError):
+            pipe.get("{a}1").execute()
