@@ -203,8 +203,10 @@ class _Connection:
         """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
         self.resumes = False
         self.flush()
+        if self._rest:
+            return  # if another flush sent the rest, no event would come for the commands that wait
         for _ in range(TOGETHER):
-            if self.busy or self._rest or self.ends or self.closed.is_set():
+            if self.busy or self.ends or self.closed.is_set():
                 break
             if self.one_by_one:
                 self.server.ask(self, [self.one_by_one.pop(0)])

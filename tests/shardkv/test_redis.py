@@ -4,12 +4,14 @@ group of all keys, and one that has to ask it."""
 from __future__ import annotations
 
 import itertools
+import os
 import queue
 import re
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -529,6 +531,19 @@ def test_a_stranger_may_not_send_many_commands(shared: Cluster, line: bytes, rep
 
 def test_many_commands_take_several_turns(shared: Cluster) -> None:
     assert asked(shared, b"PING\r\n" * 1000 + b"QUIT\r\n") == b"+OK\r\n" + b"+PONG\r\n" * 1000 + b"+OK\r\n"
+
+
+@pytest.mark.parametrize("times", [1, 2, 3, 4])
+def test_commands_go_on_after_the_socket_was_full(shared: Cluster, monkeypatch: pytest.MonkeyPatch, times: int) -> None:
+    writes = itertools.count()
+
+    def write(fd: int, data: bytes) -> int:
+        if next(writes) < times:
+            raise BlockingIOError
+        return os.write(fd, data)
+
+    monkeypatch.setattr(redis_server, "os", SimpleNamespace(read=os.read, write=write))
+    assert asked(shared, b"PING\r\n" * 100 + b"QUIT\r\n").count(b"PONG") == 100
 
 
 def test_what_follows_an_error_is_no_command(shared: Cluster) -> None:
