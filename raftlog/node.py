@@ -2,8 +2,8 @@
 
 Input is queued and processed in *turns*. A turn is synchronous: it steps the messages that have come, proposes what
 clients have submitted as few entries, starts a heartbeat round for new reads, and lets time pass. Then it carries out
-the core's effects until there are none. `Node` runs the turns, `NodeReads` answers the reads, and `TimedEvent` wakes
-the node.
+the core's effects until there are none. `Node` runs the turns, `shardkv.raftlog.reads` answers the reads, and `TimedEvent`
+wakes the node.
 
 **The rule of this module**: a turn never waits, except for a commit that a fast disk does at once (`_carry_out_all`).
 Time passes only when all waiting messages are processed. Otherwise a pause of this process would look like a silent
@@ -11,17 +11,11 @@ leader.
 
 A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first,
 because the leader waits for its acknowledgement.
-
-**Reads.** A read needs a state with everything that was committed when the read came in, and a majority that confirms
-the leader. The leader's state is up to date as soon as it has applied what it knows to be committed. So a small read
-is made while the heartbeat round is under way, and answered when the round is confirmed. Each turn makes and answers
-only a few reads, for `SLICE_S` at most. So heartbeats are never late, however many long scans wait. The long reads of
-different tokens are made in turn. While writes or small reads wait, a long read is followed by a short pause.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -47,9 +41,10 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.messages import AppendEntries, Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace, StateHash
 from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.reads import NodeReads
 from shardkv.raftlog.rsm import FLUSH_BYTES, Backlog, Maintenance, Rsm
 from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
-from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, ReadDone, Save
+from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
 from shardkv.raftlog.storage import CorruptLog, JournalRecord, read_batch, write_journal, write_save
 from shardkv.raftlog.types import ZERO, LogId, Membership, Mode, PeerId, Proposal, Role
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer
@@ -186,192 +181,8 @@ def in_batches(
 REPEATS_FROM_ENTRIES = 16
 """While so many entries wait, a leader looks for repeated operations. A group that keeps up saves that work."""
 
-EARLY_READS = 512
-"""The most reads that were made and wait for their heartbeat round. Their results take memory."""
-
-SLICE = 32
-"""The most reads that one turn makes, and the most that it answers."""
-
-SLICE_S = 0.004
-"""A turn begins no further read after this time ..."""
-
-LONG_SLICE_S = 0.001
-"""... and no further long read after this time. One page of a scan may take longer."""
-
-_UNREAD: Any = object()
-
 ALARM_AGAIN_MS = 100
 """If a command that the state machine waits for was not applied, the next attempt comes after this time."""
-
-
-@dataclass(slots=True)
-class _Read:
-    read: Callable[[ReadTxn], Any]
-    done: Callable[[Any], Any]
-    caller: Caller | None
-    early: bool = False
-    value: Any = _UNREAD
-    out: bool = True
-    """Its heartbeat round is not confirmed yet."""
-
-
-class FairQueue:
-    """Long reads that wait, in a queue for each token. The tokens are served in turn."""
-
-    def __init__(self) -> None:
-        self._queues: OrderedDict[bytes, deque[_Read]] = OrderedDict()
-        self._count = 0
-
-    def __len__(self) -> int:
-        return self._count
-
-    def append(self, read: _Read) -> None:
-        """Add a read at the end of its token's queue."""
-        token = b"" if read.caller is None else read.caller.token
-        queue = self._queues.get(token)
-        if queue is None:
-            queue = self._queues[token] = deque()
-        queue.append(read)
-        self._count += 1
-
-    def popleft(self) -> _Read:
-        """Remove the first read of the token whose turn it is."""
-        token, queue = self._queues.popitem(last=False)
-        read = queue.popleft()
-        self._count -= 1
-        if queue:
-            self._queues[token] = queue
-        return read
-
-
-class NodeReads:
-    """The reads of a node (see the head of this module). The core gets one list for all reads of a turn, and the list
-    is empty when they are answered."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._new: list[_Read] = []
-        self._asked: deque[_Read] = deque()
-        """Reads that may be made before their heartbeat round is confirmed."""
-        self._made = 0
-        """How many reads were made early and not answered yet."""
-        self._ready: deque[_Read] = deque()
-        """Small reads whose heartbeat round is confirmed."""
-        self.long = FairQueue()
-        """The other reads that are ready. Each may take milliseconds."""
-        self.waiting = 0
-        """How many small reads wait for an answer."""
-        self._long_from = float("-inf")
-        """When writes and small reads have had as much time as the last long reads took."""
-
-    def __bool__(self) -> bool:
-        """Some reads wait for a turn."""
-        return bool(self._new or self._ready or self.long or self._asked)
-
-    def add(
-        self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None, *, early: bool
-    ) -> None:
-        """A linearizable read: see `ReplicatedStateMachine.when_readable`."""
-        self._new.append(_Read(read, done, caller, early))
-        self.waiting += early
-
-    def add_ready(self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None) -> None:
-        """A read of this peer's present state. It needs no heartbeat round."""
-        self._add_answerable(_Read(read, done, caller, out=False))
-
-    def ask(self) -> None:
-        """Pass the new reads to the core."""
-        if self._new:
-            asked, self._new = self._new, []
-            self._node.core.read(asked, self._node.clock())
-            self._asked.extend(read for read in asked if read.early and read.out)
-
-    def answer(self, done: ReadDone) -> None:
-        """A heartbeat round has ended: its reads are ready, or this peer does not lead."""
-        reads: list[_Read] = done.token
-        for read in reads:
-            read.out = False
-            if done.ready:
-                self._add_answerable(read)
-            else:
-                self._told(read)
-                read.done(NotLeader(self._node.leader()))
-        reads.clear()
-
-    def _add_answerable(self, read: _Read) -> None:
-        if read.early:
-            self._ready.append(read)
-        else:
-            self.long.append(read)
-
-    def work(self, *, long: bool = True) -> None:
-        """Called at the end of each turn: answer some ready reads, and make some early ones. Turns that others begin
-        may follow each other closely. They are called without `long`, and leave the long reads to the node's own."""
-        if not self:
-            return
-        asked, view = self._asked, self._node.rsm.view
-        self._answer_some(self._ready, view, SLICE_S)
-        if long and self.long:
-            self._answer_long(view)
-        if asked and not self._node.core.may_read_early():
-            asked.clear()
-        for _ in range(min(len(asked), SLICE)):
-            read = asked.popleft()
-            if read.out and self._made < EARLY_READS:
-                read.value = read.read(view)
-                self._made += 1
-
-    def _answer_long(self, view: ReadTxn) -> None:
-        """A write needs several turns, and must not wait for a page of a scan before each of them."""
-        node = self._node
-        began = node.clock()
-        if began >= self._long_from or not (self.waiting or node.rsm.waiters):
-            self._answer_some(self.long, view, LONG_SLICE_S)
-            ended = node.clock()
-            self._long_from = ended + min(ended - began, SLICE_S)
-
-    def _answer_some(self, reads: deque[_Read] | FairQueue, view: ReadTxn, seconds: float) -> None:
-        if not reads:
-            return
-        clock = self._node.clock
-        until = clock() + seconds
-        for _ in range(min(len(reads), SLICE)):
-            read = reads.popleft()
-            if read.caller is not None and read.caller.postpone(partial(self._again, read)):
-                self._forget(read)
-                continue
-            self._told(read)
-            if read.caller is None or not read.caller.gone:
-                read.done(read.read(view) if read.value is _UNREAD else read.value)
-                if clock() >= until:
-                    return
-
-    def _told(self, read: _Read) -> None:
-        self.waiting -= read.early
-        self._made -= read.value is not _UNREAD
-
-    def _forget(self, read: _Read) -> None:
-        """Drop the result until the caller can receive it, to save memory. It is read again then."""
-        self._told(read)
-        read.value = _UNREAD
-
-    def _again(self, read: _Read) -> None:
-        """The caller can receive the answer now. Meanwhile this peer may have deleted its state."""
-        if self._node.core.state.needs_snapshot:
-            read.done(NotLeader(self._node.leader()))
-            return
-        self._add_answerable(read)
-        self.waiting += read.early
-        self._node.wake()
-
-    def close(self) -> None:
-        """Answer all reads that are ready, and fail those that the core has not seen."""
-        for reads in (self._ready, self.long):
-            while reads:
-                self._answer_some(reads, self._node.rsm.view, SLICE_S)
-        for read in self._new:
-            read.done(Unknown("the peer stops"))
-        self._new.clear()
 
 
 T = TypeVar("T")

@@ -196,7 +196,7 @@ RAFT = (
     ),
     Mutant(
         "read-early-before-the-noop",
-        "raftlog/node.py; paper, section 8",
+        "raftlog/reads.py; paper, section 8",
         "a new leader reads while its round is out before it knows what its predecessors committed, and tells it after it",
         (
             Edit(

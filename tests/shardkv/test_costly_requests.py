@@ -190,6 +190,22 @@ def test_turns_that_clients_begin_leave_the_backlog_to_the_node() -> None:
     simulate(body)
 
 
+def test_large_values_are_not_kept_while_their_gets_wait_for_a_majority() -> None:
+    async def body(world: SimWorld) -> None:
+        group = SimGroup(world, 0, 3, KvMachine)
+        group.start()
+        node = group.peers[await group.wait_leader()].node
+        await trio.sleep(0.5)
+        told: list[object] = []
+        for _ in range(30):
+            node.when_readable(lambda view: [Code.OK, bytes(MIB), 1], told.append, early=True)
+        assert peak_bytes(node._turn) < 3 * MIB
+        await trio.sleep(0.5)
+        assert told == [[Code.OK, bytes(MIB), 1]] * 30
+
+    simulate(body)
+
+
 # --- watches -----------------------------------------------------------------------------------------------------------
 
 
