@@ -88,13 +88,24 @@ class RequestState(StrEnum):
     """There is no change for this request. The request may still be on its way."""
 
 
+_ABOUT_THE_PEER = (
+    Method.PEER_INFO,
+    Method.PEER_STATUS,
+    Method.PEER_TRANSFER,
+    Method.PEER_SHUTDOWN,
+    Method.PEER_FAILPOINTS,
+    Method.PEER_REPLACE,
+    Method.PEER_VIEW,
+)
+"""These calls need the same role in group 0 as in other groups."""
+
 NEEDS: dict[int, Role] = {
     **dict.fromkeys((Control.QUERY, Control.STATUS, Control.HISTORY, Control.REQUEST), Role.READ),
     Control.REPORT: Role.PEER,
-    # The records of the controllers are theirs alone.
-    **dict.fromkeys((Method.GET, Method.GET_MANY, Method.SCAN, Method.WRITE), Role.PEER),
+    # The records of the controllers contain the verifiers of tokens. So a new method is closed here by default.
+    **{method: Role.PEER for method in Method if method not in _ABOUT_THE_PEER},
 }
-"""The role that a caller needs for these calls. All other calls need ADMIN."""
+"""The role that a caller needs for these calls in group 0. For all other calls see `shardkv.protocol.NEEDS`."""
 
 CHANGES = frozenset((Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE))
 

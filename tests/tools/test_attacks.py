@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,8 @@ from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.frames import Deframer, Hello, Kind, decode_welcome
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster import Layout, LocalCluster
-from shardkv.tools.peer_calls import network, peer_status
+from shardkv.tools.peer_calls import controller_client, network, peer_status
+from shardkv.tools.settings import new_token
 from tests.tools.test_crash import running
 
 pytestmark = pytest.mark.process
@@ -47,6 +49,16 @@ async def until(cluster: LocalCluster, token: Token, gid: int, *, known: bool) -
                 await trio.sleep(0.1)
 
 
+async def granted(cluster: LocalCluster, *roles: Role) -> dict[Role, Token]:
+    """A new token for each role. The controller accepts them; other peers will soon."""
+    tokens = {role: new_token() for role in roles}
+    async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+        for role, token in tokens.items():
+            await controller_client(rpc, cluster.manifest.controllers).grant(role.name, token, role)
+    await until(cluster, tokens[roles[-1]], 0, known=True)
+    return tokens
+
+
 async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) -> None:
     freeze = encode_command(Freeze(0, (1 << 23) - 1, 77, ("127.0.0.1:1",)))
     attacks: dict[str, tuple[int, Method, list[object], Role]] = {
@@ -70,6 +82,20 @@ async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) 
                     body = await rpc.call(first(cluster, gid), int(method), args, gid=about, timeout_s=10)
                     refused = body[0] in (Code.DENIED, Code.BAD_REQUEST)
                     assert refused is (role < needed), (name, role, body)
+
+
+@pytest.mark.parametrize("store", ["kvraft", "kvsrv"])
+async def test_no_method_shows_the_records_of_the_controllers(tmp_path: Path, store: str) -> None:
+    for_all = {Method.PEER_INFO, Method.PEER_STATUS}
+    for_admins = {Method[f"PEER_{name}"] for name in ("TRANSFER", "SHUTDOWN", "FAILPOINTS", "REPLACE", "VIEW")}
+    async with running(tmp_path, replace(SMALL, store=store)) as cluster:
+        for role, token in (await granted(cluster, Role.READ, Role.WRITE, Role.ADMIN)).items():
+            allowed = set()
+            async with network(cluster.manifest.cluster, token) as rpc:
+                for method in sorted(Method, key=lambda method: method is Method.PEER_SHUTDOWN):
+                    if (await rpc.call(first(cluster, 0), int(method), [], gid=0, timeout_s=10))[0] != Code.DENIED:
+                        allowed.add(method)
+            assert allowed == (for_all | for_admins if role is Role.ADMIN else for_all), role
 
 
 async def test_a_token_lasts_until_it_is_withdrawn_also_without_the_controllers(tmp_path: Path) -> None:
