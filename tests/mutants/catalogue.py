@@ -179,6 +179,18 @@ MACHINES = (
         (Edit("shardkv.server", "        if role < Role.PEER:\n", "        if role < Role.NOBODY:\n"),),
     ),
     Mutant(
+        "a-reader-watches-the-controllers",
+        "our own: a security review",
+        "WATCH and TTL are open in group 0, so a reader gets the verifiers of all tokens",
+        (Edit("shardkv.ctrler.api", "_ABOUT_THE_PEER = (\n", "_ABOUT_THE_PEER = (Method.TTL, Method.WATCH,\n"),),
+    ),
+    Mutant(
+        "a-stranger-is-served",
+        "issue 18",
+        "a caller without a token may read",
+        (Edit("shardkv.server", "role = requests[0].role\n", "role = max(requests[0].role, Role.READ)\n"),),
+    ),
+    Mutant(
         "a-write-moves-shards",
         "issue 18",
         "a command that only controllers may send is taken from any writer",

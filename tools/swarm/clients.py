@@ -13,7 +13,22 @@ import trio
 from shardkv.client import Client
 from shardkv.config import MAX_NUM
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.protocol import Delete, DeleteShard, Freeze, Method, Put, Revoke, encode_command
+from shardkv.protocol import (
+    CONTROL_METHODS,
+    AddStep,
+    Check,
+    Code,
+    Delete,
+    DeleteShard,
+    Freeze,
+    GetStep,
+    Method,
+    Put,
+    Revoke,
+    Transact,
+    encode_command,
+)
+from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.tools.checker.history import History
 from shardkv.tools.swarm.shape import Shape
@@ -48,25 +63,38 @@ async def crowd(client: Client, shape: Shape, rng: Random) -> None:
             nursery.start_soon(one, number)
 
 
-class Liar:
-    """A client with a token of its own that sends anything to anybody. It must not end a peer, nor change what others see.
-    What it is allowed to write are keys that nobody else uses."""
+class RightsBroken(AssertionError):
+    """A peer did not refuse a call that the caller may not make."""
 
-    def __init__(self, rpc: RpcClient, groups: Mapping[int, Sequence[str]], rng: Random) -> None:
+
+class Liar:
+    """A client that sends anything to anybody. It must not end a peer, nor change what others see. What it is allowed to
+    write are keys that nobody else uses. `role` is what its token gives; NOBODY if the cluster knows no token of it."""
+
+    def __init__(self, rpc: RpcClient, groups: Mapping[int, Sequence[str]], rng: Random, role: Role) -> None:
+        self.role = role
         self.rpc = rpc
         self.groups = groups
         self.rng = rng
         self.calls = 0
 
     async def run(self) -> None:
-        """One call after another, for ever."""
+        """One call after another, for ever. Raises `RightsBroken`."""
         while True:
             await trio.sleep(self.rng.expovariate(1 / LIES_S))
             self.calls += 1
             gid = self.rng.choice(sorted(self.groups))
             method, args = self.call()
             with suppress(CallFailed):
-                await self.rpc.call(self.rng.choice(self.groups[gid]), method, args, gid=gid, timeout_s=1.0)
+                body = await self.rpc.call(self.rng.choice(self.groups[gid]), method, args, gid=gid, timeout_s=1.0)
+                self.check(gid, method, body)
+
+    def check(self, gid: int, method: int, body: Any) -> None:
+        """Without a token every call must be denied, and with one every call about the keys of group 0. Even "no such
+        key" would tell too much."""
+        forbidden = self.role is Role.NOBODY or (gid == 0 and method < CONTROL_METHODS.start)
+        if forbidden and body[0] != Code.DENIED:
+            raise RightsBroken(f"group {gid} answered method {method} for the role {self.role.name}: {body!r:.80}")
 
     def call(self) -> tuple[int, list[Any]]:
         """A method and its arguments, some of which make sense."""
@@ -76,9 +104,11 @@ class Liar:
         known: dict[int, list[Any]] = {
             Method.GET: [b"k0"],
             Method.GET_MANY: [[b"k0", b"k1"]],
+            Method.TTL: [rng.choice((b"k0", b"current"))],
+            Method.WATCH: [shard, rng.choice((b"", b"k0")), rng.random() < 0.3, rng.choice((None, 0, self.number()))],
             Method.SCAN: [shard, b"", None, self.number(), self.number()],
             Method.READ_SHARD: [shard, self.number(), b"", self.number()],
-            Method.WRITE: [*(self.number() for _ in range(4)), self.command()],
+            Method.WRITE: [*rng.choice(([0] * 4, [self.number() for _ in range(4)])), self.command()],
             Method.MOVE: [0, 0, 0, 0, self.command()],
         }
         args = known.get(method) or [self.anything() for _ in range(rng.randrange(4))]
@@ -96,6 +126,8 @@ class Liar:
                     (
                         Put(key, b"lie %d" % self.calls, rng.choice((None, 0, 1))),
                         Delete(key, None),
+                        Transact((), (GetStep(b"current"),)),
+                        Transact((Check(key),), (GetStep(key),), (AddStep(key, 1),)),
                         Freeze(shard, num, 1, ("nowhere",)),
                         DeleteShard(shard, num),
                         Revoke(shard, num),

@@ -243,7 +243,8 @@ class Run:
             for task in (*tasks, self.nemesis.run, self._look):
                 nursery.start_soon(task)
             if self.shape.liar > Role.NOBODY:
-                nursery.start_soon(self._liar().run)
+                nursery.start_soon(self._liar("liar", self.shape.liar).run)
+                nursery.start_soon(self._liar("stranger", Role.NOBODY).run)
             if self.shape.recipes:
                 nursery.start_soon(self.recipes.run)
             if self.shape.crowd:
@@ -255,13 +256,13 @@ class Run:
                     break
             nursery.cancel_scope.cancel()
 
-    def _liar(self) -> Liar:
+    def _liar(self, name: str, role: Role) -> Liar:
         host = self.cluster.client_host()
-        host.role = self.shape.liar
+        host.role = role
         groups = {
             group.gid: tuple(group.names.values()) for group in (*self.cluster.groups.values(), self.cluster.store)
         }
-        return Liar(self.world.net.rpc(host), groups, self.world.rng("liar"))
+        return Liar(self.world.net.rpc(host), groups, self.world.rng(name), role)
 
     async def _look(self) -> None:
         """Compare the states of peers that have applied the same entries, again and again."""

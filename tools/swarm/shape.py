@@ -90,7 +90,7 @@ class Shape:
     forming: bool
     """Whether each peer created its own disk."""
     liar: Role
-    """What a client may do that sends anything to anybody; NOBODY: there is none."""
+    """What a client may do that sends anything to anybody. A second one has no token. NOBODY: there is neither."""
     wrong_addresses: bool
     """Whether the list of each group contains an address of another group."""
     tcp: bool
