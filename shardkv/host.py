@@ -119,9 +119,9 @@ class PeerSpec:
         return Membership(tuple(Member(p, self.incarnations[p]) for p in sorted(self.incarnations)))
 
     @property
-    def plain(self) -> bool:
-        """Whether other machines may connect without TLS."""
-        return self.secret is None or self.secret.encrypt is False
+    def encrypt(self) -> bool | None:
+        """Whether callers must use TLS. None: only those on other machines."""
+        return False if self.secret is None else self.secret.encrypt
 
     def stamp(self, kind: str) -> Stamp:
         """The stamp of one of the peer's databases."""
@@ -401,7 +401,7 @@ class PeerHost:
             about_peer=node.at_once(about_peer, alone=True),
             access=access,
             certificate=None if spec.certificate is None else Certificate(spec.certificate),
-            plain=spec.plain,
+            encrypt=spec.encrypt,
             limits=spec.port,
         )
 

@@ -108,7 +108,7 @@ class KvServerHost:
                 about_peer=Gate(about_peer, NEEDS),
                 access=access,
                 certificate=None if spec.certificate is None else Certificate(spec.certificate),
-                plain=spec.plain,
+                encrypt=spec.encrypt,
                 limits=spec.port,
             )
             if access is not None:

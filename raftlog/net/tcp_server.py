@@ -366,8 +366,8 @@ class TcpServer:
 
     `access` has the tokens that callers must prove. Without it, everybody may do everything. `incarnation_of(peer)`
     is the incarnation that a peer of the group must have, or None if there is no such peer. A server without
-    `envelopes` refuses all peers. With a `certificate`, callers can use TLS. Unless `plain` is true, callers on other
-    machines must use it.
+    `envelopes` refuses all peers. With a `certificate`, callers can use TLS. `encrypt` says who must: everybody
+    (True), callers on other machines (None), or nobody (False).
     """
 
     def __init__(
@@ -383,7 +383,7 @@ class TcpServer:
         about_peer: RequestSink | None = None,
         access: Access | None = None,
         certificate: Certificate | None = None,
-        plain: bool = True,
+        encrypt: bool | None = False,
     ) -> None:
         self.clients = 0
         self.connections = 0
@@ -395,7 +395,7 @@ class TcpServer:
         self._about_peer = about_peer
         self._access = access
         self._certificate = certificate
-        self._plain = plain
+        self._encrypt = encrypt
         self._envelopes = envelopes
         self._incarnation_of = incarnation_of
         self._troubles = Troubles(on_trouble)
@@ -537,7 +537,10 @@ class TcpServer:
             except ConnectionError as error:
                 raise FrameError(str(error)) from error
             return stream
-        if not self._plain and not is_near(raw):
+        if self._encrypt:
+            await raw.send_all(Welcome(Answer.DENIED, "this cluster wants TLS: put `tls:` before the token").encode())
+            raise FrameError("it does not use TLS")
+        if self._encrypt is None and not is_near(raw):
             await raw.send_all(Welcome(Answer.REFUSED, "this cluster wants TLS from other machines").encode())
             raise FrameError("it is on another machine and does not use TLS")
         return raw

@@ -127,11 +127,14 @@ async def machines(folder: Path) -> AsyncIterator[Machines]:
         made.kill(list(made.processes))
 
 
-async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network(tmp_path: Path) -> None:
+async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with machines(tmp_path) as there:
         for name in PEERS:
             there.serve(name, "--new")
         assert there.manifest.token is not None
+        monkeypatch.setenv("SHARDKV_TOKEN", there.manifest.token.text)
         async with network(there.manifest.cluster, there.manifest.token) as rpc:
             await ControllerClient(rpc, there.manifest.controllers).init({1: there.manifest.groups[1].addresses})
         async with shardkv.connect(there.manifest.controllers, deadline_s=60, token=there.manifest.token.text) as kv:

@@ -49,8 +49,8 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     from shardkv.tools.peer_calls import wait_until_known
     from shardkv.tools.settings import new_token
 
-    made = new_token()
-    _, _, controllers = seeds_of(folder, connect)
+    _, own, controllers = seeds_of(folder, connect)
+    made = new_token(None if own is None else own.encrypt)
 
     async def work(client: ControllerClient) -> None:
         await client.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLERS_S)

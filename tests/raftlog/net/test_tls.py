@@ -25,10 +25,12 @@ from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate
 VALUE = b"a value that nobody else may read " * 40_000
 
 
-def server(own: Certificate | None, *, plain: bool = True, troubles: list[str] | None = None) -> TcpServer:
+def server(own: Certificate | None, *, encrypt: bool | None = False, troubles: list[str] | None = None) -> TcpServer:
     access = Access({SECRET.verifier: Role.PEER})
     tell = [] if troubles is None else troubles
-    return TcpServer(CLUSTER, GID, 0, Requests(), on_trouble=tell.append, access=access, certificate=own, plain=plain)
+    return TcpServer(
+        CLUSTER, GID, 0, Requests(), on_trouble=tell.append, access=access, certificate=own, encrypt=encrypt
+    )
 
 
 class Between:
@@ -116,7 +118,7 @@ async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> N
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             strict = await nursery.start(
-                server(certificate("server"), plain=False, troubles=troubles).serve, ("127.0.0.1", 0)
+                server(certificate("server"), encrypt=None, troubles=troubles).serve, ("127.0.0.1", 0)
             )
             without = await nursery.start(server(None, troubles=troubles).serve, ("127.0.0.1", 0))
             async with TcpRpcClient(CLUSTER, token=plain) as rpc:
