@@ -65,6 +65,8 @@ BATCH_ITEMS = 4096
 """The most messages, requests or replies in a frame. 8 MiB of the smallest requests would take a second to process."""
 REQUEST_ITEMS = 1 << 13
 """The most CBOR values in a request, including nested ones."""
+MAX_TERM = 1 << 62
+"""No group has so many elections. A peer that took a higher term from a message could soon not store the next one."""
 
 
 class FrameError(CodecError):
@@ -283,7 +285,11 @@ def _check_count(items: int) -> None:
 
 def decode_messages(body: bytes) -> list[Message]:
     """The messages of a frame. Raises `CodecError`."""
-    return [decode_message(item) for item in _items(body)]
+    messages = [decode_message(item) for item in _items(body)]
+    for message in messages:
+        if message.term > MAX_TERM:
+            raise FrameError(f"a message of term {message.term}; at most {MAX_TERM}")
+    return messages
 
 
 # --- clients ---------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from shardkv.raftlog.net.frames import (
     BATCH_ITEMS,
     MAX_FRAME_BYTES,
     MAX_ITEM_BYTES,
+    MAX_TERM,
     PROTOCOLS,
     Answer,
     Deframer,
@@ -238,3 +239,10 @@ def test_the_largest_item_fits_into_a_frame_and_a_larger_one_is_refused() -> Non
     only(encode_batch([largest]))
     with pytest.raises(CodecError, match=str(MAX_ITEM_BYTES)):
         encode_reply(1, bytes(MAX_ITEM_BYTES - overhead + 1))
+
+
+def test_a_term_that_no_group_can_reach_is_refused() -> None:
+    good, bad = (encode_message_bytes(Heartbeat(term, 0)) for term in (MAX_TERM, MAX_TERM + 1))
+    assert decode_messages(b"\x81" + good) == [Heartbeat(MAX_TERM, 0)]
+    with pytest.raises(FrameError, match="a message of term"):
+        decode_messages(b"\x82" + good + bad)
