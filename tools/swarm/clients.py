@@ -25,9 +25,11 @@ from shardkv.protocol import (
     Method,
     Put,
     Revoke,
+    Tag,
     Transact,
     encode_command,
 )
+from shardkv.raftlog.codec import loads
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.tools.checker.history import History
@@ -87,14 +89,16 @@ class Liar:
             method, args = self.call()
             with suppress(CallFailed):
                 body = await self.rpc.call(self.rng.choice(self.groups[gid]), method, args, gid=gid, timeout_s=1.0)
-                self.check(gid, method, body)
+                self.check(gid, method, args, loads(body) if type(body) is bytes else body)
 
-    def check(self, gid: int, method: int, body: Any) -> None:
+    def check(self, gid: int, method: int, args: list[Any], body: Any) -> None:
         """Without a token every call must be denied, and with one every call about the keys of group 0. Even "no such
-        key" would tell too much."""
+        key" would tell too much. And no write may move a shard."""
         forbidden = self.role is Role.NOBODY or (gid == 0 and method < CONTROL_METHODS.start)
         if forbidden and body[0] != Code.DENIED:
             raise RightsBroken(f"group {gid} answered method {method} for the role {self.role.name}: {body!r:.80}")
+        if method == Method.WRITE and body[0] == Code.OK and loads(args[4])[0] >= Tag.FREEZE:
+            raise RightsBroken(f"group {gid} took a command that moves shards as a write: {loads(args[4])}")
 
     def call(self) -> tuple[int, list[Any]]:
         """A method and its arguments, some of which make sense."""
