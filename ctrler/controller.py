@@ -429,6 +429,7 @@ class Controller:
         change = state.change  # another controller may have finished it already
         assert change is not None, "no change was posted"
         num = change.config.num
+        cleanup: Cleanup | None = None
         while state.running is not None and state.running.config.num == num:
             with trio.CancelScope() as self._change_scope:
                 try:
@@ -438,9 +439,10 @@ class Controller:
                 except ChangeOutdated:
                     pass
                 except UnexpectedReply:
-                    left, _ = await self._read_cleanup()
-                    await self.clean()  # the reason may be an old copy that a silent group has not deleted yet
-                    if (await self._read_cleanup())[0] == left:
+                    # The reason may be that a group has not heard yet to delete an old copy, or to keep its shard.
+                    await self.clean()
+                    before, (cleanup, _) = cleanup, await self._read_cleanup()
+                    if cleanup == before and self._silent.isdisjoint({*state.current.groups, *change.config.groups}):
                         raise
             state = await self.read_state()
         if state.change is not None and state.change.config.num == num:

@@ -11,8 +11,10 @@ import trio
 from shardkv.ctrler.config_store import NEXT, Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.moves import SILENCE_S, Mover
-from shardkv.errors import Maybe, Refused
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.group_caller import GroupCaller
 from shardkv.group_machine import GroupMachine
+from shardkv.protocol import Keep, decode_command
 from shardkv.shards import State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
@@ -122,6 +124,30 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
         assert waits.cancelled_caught
         cluster.group(2).start()
         assert await later.join({2: cluster.servers(2)}, REQUEST) == 3
+        await serves_all(cluster)
+
+    with_two_groups(body)
+
+
+def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seed 374: the source refused the next freeze, did not answer the cleanup in time, and the controller gave up."""
+
+    async def body(cluster: SimCluster, controller: Controller) -> None:
+        command, deaf_until = GroupCaller.command, trio.current_time() + 3 * SILENCE_S
+
+        async def without_keep(self: GroupCaller, data: bytes, *, deadline_s: float, attempt_s: float = 1.0) -> Any:
+            if isinstance(decode_command(data), Keep) and trio.current_time() < deaf_until:
+                await trio.sleep(deadline_s)
+                raise Unavailable("lost")
+            return await command(self, data, deadline_s=deadline_s, attempt_s=attempt_s)
+
+        monkeypatch.setattr(GroupCaller, "command", without_keep)
+        stops_at(monkeypatch, "copy", cluster.group(2).crash)
+        with pytest.raises(Refused):
+            await controller.join({2: cluster.servers(2)})
+        cluster.group(2).start()
+        assert await controller.join({2: cluster.servers(2)}) == 3
+        assert trio.current_time() >= deaf_until
         await serves_all(cluster)
 
     with_two_groups(body)
