@@ -43,7 +43,7 @@ def _families(status: Mapping[str, Any]) -> Iterator[tuple[str, str, str, list[S
     yield "shardkv_last_index", "gauge", "The last log entry.", one(status["last"][1])
     yield "shardkv_log_bytes", "gauge", "Size of the log.", one(status["log_bytes"])
     yield "shardkv_state_bytes", "gauge", "Size of the state on the disk.", one(status["map_used_bytes"])
-    yield "shardkv_pending_bytes", "gauge", "Entries that wait to be committed.", one(status["pending_bytes"])
+    yield "shardkv_pending_bytes", "gauge", "Changes that are not in state/ yet.", one(status["pending_bytes"])
     yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", one(status["no_space"])
     yield "shardkv_snapshots", "counter", "Snapshots installed.", one(status["snapshots"])
     yield "shardkv_disk_commits", "counter", "Commits to the disk.", one(status["commits"])

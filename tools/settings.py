@@ -67,6 +67,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -363,11 +364,16 @@ class Manifest:
         )
 
     def write_settings(self, folder: Path, gid: int, routes: Mapping[str, Mapping[str, str]] | None = None) -> None:
-        """Write the files of a group's peers. `routes` are by the peers' names."""
+        """Write the files of a group's peers. `routes` are by the peers' names. `metrics` and `limits` stay as
+        the operator has written them."""
         for peer in range(len(self.groups[gid].addresses)):
             settings = self.settings(folder, gid, peer)
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
-            path, text = folder / f"{settings.name}.toml", settings_text(settings, folder.resolve())
+            path = folder / f"{settings.name}.toml"
+            with suppress(SettingsError):  # there is no file yet, or it is damaged
+                old = read_settings(path)
+                settings = replace(settings, metrics=old.metrics, limits=old.limits)
+            text = settings_text(settings, folder.resolve())
             if not path.exists() or path.read_bytes() != text.encode():
                 write_durably(path, text, secret=True)
 

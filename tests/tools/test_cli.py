@@ -172,6 +172,16 @@ def test_a_group_that_was_removed_cannot_join_without_its_peers(tmp_path: Path) 
     assert result.exit_code == 2 and "`shardkv group add 2`" in result.stderr
 
 
+def test_limits_and_metrics_stay_when_the_settings_are_written_again(tmp_path: Path) -> None:
+    call("init", "--out", tmp_path, *INIT)
+    manifest, file = read_manifest(tmp_path), tmp_path / "server-1-0.toml"
+    assert manifest is not None
+    file.write_text(f'metrics = "127.0.0.1:9100"\n{file.read_text()}\n[limits]\nturn_requests = 16\n')
+    before = read_settings(file)
+    manifest.write_settings(tmp_path, 1)
+    assert read_settings(file) == before and before.limits == {"turn_requests": 16}
+
+
 def test_init_writes_a_file_per_peer_with_one_cluster_id(tmp_path: Path) -> None:
     result = call("init", "--out", tmp_path, *INIT, "--json")
     assert result.exit_code == 0
