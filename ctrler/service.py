@@ -11,6 +11,7 @@ ask again.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -70,6 +71,8 @@ CLEAN_MAX_S = 10.0
 """If a group does not answer, the pause doubles up to this. A shard that the group keeps may be frozen until then."""
 IDLE_S = 10.0
 """How often a leader without work looks for a change that another controller may have left."""
+SERVING_MAX = 16
+"""How many questions of one program, for example for the history, are answered at the same time."""
 QUEUE_MAX = 256
 """The most changes in the queue."""
 WANTED_S = 2 * ATTEMPT_MAX_S
@@ -179,6 +182,8 @@ class ControllerService:
         """A group has reported its addresses while a change runs."""
         self._pause_s = CLEAN_S
         self._tasks: trio.Nursery | None = None
+        self._serving: Counter[bytes] = Counter()
+        """How many requests of each token have a task."""
         self._knows_store = False
         """This peer leads, and its own state has everything that earlier leaders wrote."""
 
@@ -198,7 +203,10 @@ class ControllerService:
         elif method in tuple(Control):
             if self._tasks is None or not self.group.is_leader():
                 request.reply(self._not_leader(self.group.leader()))
+            elif request.role < Role.ADMIN and self._serving[request.token] >= SERVING_MAX:
+                request.reply(error(Code.LATER))
             else:
+                self._serving[request.token] += 1
                 self._tasks.start_soon(self._serve, request)
         else:
             return False
@@ -213,7 +221,7 @@ class ControllerService:
             else:
                 request.reply(found)
 
-        self.group.when_readable(self._routing, answer)
+        self.group.when_readable(self._routing, answer, caller=request)
 
     def _routing(self, view: ReadTxn) -> list[Any]:
         try:
@@ -250,7 +258,10 @@ class ControllerService:
 
     async def _serve(self, request: Request) -> None:
         """Answer a request that is not a change, also while a change runs."""
-        request.reply(await self._guarded(partial(self._answer, request)))
+        try:
+            request.reply(await self._guarded(partial(self._answer, request)))
+        finally:
+            self._serving[request.token] -= 1
 
     async def _answer(self, request: Request) -> list[Any]:
         args = request.args

@@ -128,18 +128,27 @@ def read_head(data: bytes, at: int) -> tuple[int, int, int]:
     return major, argument, at
 
 
+TEXT_BYTES = 256 << 10
+"""Keys and values are bytes, so no request needs much text. Decoded text can take four times its length."""
+
+
 def find_end(data: bytes, at: int, items_max: int) -> int:
     """Where the CBOR value at `at` ends. This makes nothing of it, and so is safe for bytes from anybody. Raises
-    `CodecError` if the value has more than `items_max` items, or no end."""
-    seen, missing = 0, 1
+    `CodecError` if the value has more than `items_max` items, more than `TEXT_BYTES` of text, or no end."""
+    seen, missing, text_bytes = 0, 1, 0
     while missing:
         if at >= len(data):
             raise CodecError("not CBOR: the end is missing")
         major, argument, at = read_head(data, at)
         seen += 1
         missing -= 1
-        if major in (2, 3):  # bytes, text
+        if major == 2:  # bytes
             at += argument
+        elif major == 3:  # text
+            at += argument
+            text_bytes += argument
+            if text_bytes > TEXT_BYTES:
+                raise CodecError(f"a value with more than {TEXT_BYTES} bytes of text")
         elif major in (4, 5, 6):  # an array, a map, a tag
             missing += (argument, 2 * argument, 1)[major - 4]
         if seen + missing > items_max:

@@ -208,6 +208,11 @@ class Deframer:
         """The length of the incomplete frame, as far as it is known."""
         return self._wanted
 
+    @property
+    def missing(self) -> int:
+        """How many bytes of `wanted` have not come yet."""
+        return self._wanted - len(self._buffer)
+
     def feed(self, data: bytes) -> list[bytes]:
         """The bodies of the frames that `data` completes. Raises `FrameError` if a frame is too long."""
         buffer = self._buffer

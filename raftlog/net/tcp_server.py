@@ -52,12 +52,21 @@ PASS_REQUESTS = 4096
 """The most requests of all clients together that are taken in one pass of the loop ..."""
 CLIENT_PASS_REQUESTS = 64
 """... but each client may have this many."""
+PASS_S = 0.04
+"""After the server has taken requests for so long, the messages of peers and the timers come first."""
+STRANGER_BYTES = 8 << 10
+"""The most bytes that a caller may send with TLS before it has proved its token."""
 PASS_HANDSHAKES = 16
 """The most steps of TLS handshakes in one pass. With fewer, the clients of a busy peer would give up before their turn."""
 SHARED_BYTES = 16 << 10
 """While other tokens are served too, about this many bytes of requests are handled at a stretch."""
 PAUSE_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
+REQUEST_BYTES = 1 << 10
+"""About how much memory an unanswered request takes, beside its own bytes."""
+ABANDONED_S = 50e-6
+"""For each request that a client leaves behind, new clients of its token wait this long. Such requests count for no limit,
+and the peer needs time to drop them."""
 OTHERS_S = 5.0
 """For how long a client counts as one of those who also want to be served."""
 LARGE_BYTES = 64 << 10
@@ -103,6 +112,8 @@ class ServerLimits:
     arriving_bytes_max: int = 64 << 20
     """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
     limit, the token with the most such bytes loses the client whose request began first."""
+    held_bytes_max: int = 32 << 20
+    """Bytes of one token's long frames that have arrived and are not handled yet. Above this, its clients wait."""
     arriving_s: float = 60.0
     """How long a request may take to arrive completely."""
     idle_s: float = 600.0
@@ -146,6 +157,26 @@ class PortCounts:
         self.fresh.clear()
 
 
+class _Pass:
+    """The time that all clients together have had since everything else had its turn. See `PASS_S`."""
+
+    def __init__(self) -> None:
+        self.spent_s = 0.0
+        self._next: trio.Event | None = None
+
+    async def wait(self) -> None:
+        """Wait for the next pass of the event loop."""
+        if self._next is not None:
+            await self._next.wait()
+            return
+        self._next = trio.Event()
+        try:
+            await trio.lowlevel.checkpoint()
+        finally:
+            self._next.set()
+            self.spent_s, self._next = 0.0, None
+
+
 class _Share:
     """What the server does for the clients of one token, so that others get their part.
 
@@ -161,6 +192,10 @@ class _Share:
         """When the others have had as much time as this token."""
         self.unanswered = 0
         """The requests of all its clients, without those that wait for their client to read."""
+        self.new_clients_from = -math.inf
+        """See `ABANDONED_S`."""
+        self.held_bytes = 0
+        """See `ServerLimits.held_bytes_max`. This is counted also if there are no others."""
         self._queue = trio.Lock()
 
     def spend(self, seconds: float) -> None:
@@ -226,7 +261,7 @@ class _Client:
         self.outstanding_bytes += size
         self.share.unanswered += count
         self._counts.waiting += count
-        self._counts.waiting_bytes += size
+        self._counts.waiting_bytes += size + count * REQUEST_BYTES
 
     def reply(self, number: int, size: int, came: float, body: Any) -> None:
         """Queue the reply to a request of `size` bytes that arrived at the time `came`. If the reply cannot be sent,
@@ -306,6 +341,9 @@ class _Client:
     def close(self) -> None:
         """Stop sending. Unanswered requests no longer count."""
         self.closed = self._left = True
+        self.outbox = Outbox(0)  # a request that waits keeps this client in memory, but must not keep its replies
+        share = self.share
+        share.new_clients_from = max(share.new_clients_from, trio.current_time()) + self.outstanding * ABANDONED_S
         self.take(-self.outstanding, -self.outstanding_bytes)
         self._go_on()
 
@@ -412,6 +450,7 @@ class TcpServer:
         self._open = self.counts.open
         self._unknown: dict[trio.CancelScope, None] = {}
         self._arriving: dict[_Client, int] = {}
+        self._pass = _Pass()
         self._tls_queue = trio.Semaphore(PASS_HANDSHAKES)
         self._say_at_work_from = 0.0
         self._shares: dict[bytes, _Share] = {}
@@ -549,6 +588,7 @@ class TcpServer:
             if self._certificate is None:
                 raise FrameError("it wants TLS, and this server has no certificate")
             stream = self._certificate.serve(raw)
+            stream.allowed_bytes = STRANGER_BYTES
             try:
                 await stream.shake_hands(self._tls_queue)
             except ConnectionError as error:
@@ -579,6 +619,8 @@ class TcpServer:
             raise FrameError(f"no handshake in {self._limits.handshake_s:g} s")
         hello, role = caller
         deframer.limit_bytes = MAX_FRAME_BYTES
+        if isinstance(stream, TlsStream):
+            stream.allowed_bytes = math.inf
         if hello.kind is Kind.PEER:
             await self._from_peer(stream, deframer, hello)
         else:
@@ -714,28 +756,45 @@ class TcpServer:
             self.clients -= 1
 
     async def _read_requests(self, stream: Stream, deframer: Deframer, client: _Client, sink: RequestSink) -> None:
+        share = client.share
+        await trio.sleep_until(share.new_clients_from)
         with suppress(trio.BrokenResourceError):
-            while data := await stream.receive_some(RECEIVE_BYTES):
-                others = self._serves_others(client)
-                batches = self._decoded(client, deframer, bytes(data), others)
-                more = True
-                while more:
-                    if others:
-                        await client.share.wait(lambda: trio.current_time() < self._others_until)
-                    began = thread_time() if others else 0.0
-                    try:
-                        batch, more = next(batches)
-                    except CodecError as error:
-                        client.cut(str(error))
-                        return
-                    if batch:
-                        client.take(len(batch), sum(request.size for request in batch))
-                        self._give(sink, batch)
-                    if others:
-                        client.share.spend(thread_time() - began)
-                    await client.wait_room()
-                    if more:
-                        await trio.lowlevel.checkpoint()
+            while not client.closed and (data := await stream.receive_some(RECEIVE_BYTES)):
+                while share.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
+                    await trio.sleep(PAUSE_S)
+                held = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
+                share.held_bytes += held
+                try:
+                    await self._take_requests(bytes(data), deframer, client, sink)
+                finally:
+                    share.held_bytes -= held
+                await client.wait_room()
+
+    async def _take_requests(self, data: bytes, deframer: Deframer, client: _Client, sink: RequestSink) -> None:
+        """Pass on the requests that `data` completes, a batch in each of the client's turns."""
+        others = self._serves_others(client)
+        batches = self._decoded(client, deframer, data, others)
+        while True:
+            if others:
+                await client.share.wait(lambda: trio.current_time() < self._others_until)
+            while self._pass.spent_s > PASS_S:
+                await self._pass.wait()
+            began, worked_s = trio.current_time(), thread_time() if others else 0.0
+            try:
+                batch, more = next(batches)
+            except CodecError as error:
+                client.cut(str(error))
+                batch, more = [], False
+            if batch:
+                client.take(len(batch), sum(request.size for request in batch))
+                self._give(sink, batch)
+            self._pass.spent_s += trio.current_time() - began
+            if others:
+                client.share.spend(thread_time() - worked_s)
+            if not more:
+                return
+            await client.wait_room()
+            await trio.lowlevel.checkpoint()
 
     def _serves_others(self, client: _Client) -> bool:
         """Whether clients with another token were served a moment ago. Peers do not count."""
@@ -782,8 +841,7 @@ async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
     """The next frame of a handshake, or None if the caller closes the connection. The caller must wait for the answer
     before it sends more."""
     while data := await stream.receive_some(MAX_HANDSHAKE_BYTES):
-        bodies = deframer.feed(bytes(data))
-        if len(bodies) > 1:
+        if len(data) > 4 + MAX_HANDSHAKE_BYTES or len(bodies := deframer.feed(bytes(data))) > 1:
             raise FrameError("more than a handshake before its answer")
         if bodies:
             return bodies[0]

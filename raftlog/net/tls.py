@@ -9,6 +9,7 @@ Connections within one machine are not encrypted, unless the token says so (`Tok
 
 from __future__ import annotations
 
+import math
 import re
 import ssl
 from contextlib import nullcontext
@@ -33,6 +34,8 @@ class TlsStream(trio.abc.AsyncResource):
         self.raw = raw
         self.socket = raw.socket
         self.certificate = certificate
+        self.allowed_bytes = math.inf
+        """If more than this arrives from now on, the connection is broken."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         server = context.protocol is ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
@@ -62,6 +65,9 @@ class TlsStream(trio.abc.AsyncResource):
 
     async def _take_in(self) -> bool:
         data = await self.raw.receive_some(READ_BYTES)
+        self.allowed_bytes -= len(data)
+        if self.allowed_bytes < 0:
+            raise trio.BrokenResourceError("TLS: too many bytes")
         self._incoming.write(data)
         return bool(data)
 

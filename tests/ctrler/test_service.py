@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 import trio
 
 from shardkv.client import make_group_client
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
-from shardkv.ctrler.service import QueuedChange, configuration
+from shardkv.ctrler.service import SERVING_MAX, QueuedChange, configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
+from shardkv.protocol import Code
 from shardkv.raftlog.codec import dumps
-from shardkv.tools.sim.cluster import SimCluster
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.sim import SimRequest
+from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
 
@@ -152,5 +157,25 @@ def test_a_change_that_is_asked_for_very_often_keeps_few_requests() -> None:
         assert len(waiting.requests) + Asked.replies == 201 and Asked.replies > 100
         waiting.reply([0])
         assert Asked.replies == 201
+
+    simulate(body)
+
+
+def test_a_program_that_asks_too_much_does_not_hold_up_the_operator() -> None:
+    async def body(world: SimWorld) -> None:
+        group = (await start_cluster(world, groups=1, replicas=1)).group(0)
+        server = group.peers[await group.wait_leader()].server
+        assert server is not None
+        program, replies = world.host("program"), list[Any]()
+        program.role = Role.READ
+        server.on_requests([SimRequest(Control.QUERY, [None], replies.append, program) for _ in range(100)])
+        server.on_requests([SimRequest(Control.QUERY, [None], lambda _: replies.append("op"), world.host("operator"))])
+        await trio.sleep(1)
+        assert replies.index("op") < 3
+        for _ in range(2):
+            replies.clear()
+            server.on_requests([SimRequest(Control.HISTORY, [1, None], replies.append, program) for _ in range(100)])
+            await trio.sleep(1)
+            assert [reply[0] for reply in replies] == [Code.LATER] * (100 - SERVING_MAX) + [Code.OK] * SERVING_MAX
 
     simulate(body)

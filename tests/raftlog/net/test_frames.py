@@ -201,6 +201,7 @@ def test_a_long_frame_is_decoded_in_parts(requests: list[tuple[int, int, list[An
         pytest.param(b"\x81\x83\x01\x01\x99\xff\xff" + b"\x80" * 0x7FFF00, id="many arguments"),
         pytest.param(b"\x81\x83\x01\x01" + b"\x99\x1f\x00" * 9 + b"\x80" * 0x7FFF00, id="many arrays"),
         pytest.param(bytes(0x7FFF00), id="zeros"),
+        pytest.param(dumps([[1, 1, ["a" * 60_000] * 100]]), id="much text"),
     ],
 )
 def test_of_a_frame_of_empty_arrays_hardly_anything_is_decoded(attack: bytes) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+import os
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 import trio
@@ -324,6 +328,63 @@ async def test_unfinished_requests_of_one_token_do_not_disconnect_another() -> N
         await ended(held[0])
         await honest.send_all(long[100:])
         await requests.wait_count(1)
+
+
+async def test_many_clients_with_one_token_leave_time_for_the_peers(mock_clock: trio.testing.MockClock) -> None:
+    async with port() as (world, requests, _):
+        requests.answer = lambda request: mock_clock.jump(0.015)
+        for stream, _ in [await call(world, CLIENT) for _ in range(30)]:
+            os.write(stream.socket.fileno(), calls(5))
+        taken = [0]
+        while taken[-1] < 30:
+            await trio.lowlevel.checkpoint()
+            taken.append(len(requests.taken))
+        assert max(after - before for before, after in pairwise(taken)) <= 6
+
+
+async def test_a_token_waits_while_its_long_frames_wait() -> None:
+    async with shared_port(ServerLimits(outstanding_max=1, held_bytes_max=100_000)) as (connection, requests):
+        await (await connection(GREEDY)).send_all(calls(5, 2, bytes(100_000)))
+        await requests.wait_count(1)
+        await (await connection(GREEDY)).send_all(calls(5))
+        await (await connection(MODEST)).send_all(calls(6))
+        await requests.wait_count(2)
+        assert [request.method for request in requests.taken] == [5, 6]
+        requests.answer = lambda request: None
+        requests.taken[0].reply(None)
+        await requests.wait_count(4)
+
+
+async def test_neither_an_idle_client_nor_one_that_has_left_keeps_memory() -> None:
+    async with port() as (world, requests, _):
+        (idle, _), (leaves, _) = await call(world, CLIENT), await call(world, CLIENT)
+        tracemalloc.start()
+        world.stack.callback(tracemalloc.stop)
+        await idle.send_all(calls(5, 1, bytes(4 << 20)))
+        await requests.wait_count(1)
+        await leaves.send_all(calls(5, 4))
+        await requests.wait_count(5)
+        requests.taken.pop(0).reply(None)
+        for _ in range(3):  # the fourth request goes on waiting, like a watch
+            requests.taken.pop().reply(bytes(7 << 20))
+            await trio.testing.wait_all_tasks_blocked()
+        await leaves.aclose()
+        while world.servers[0].connections > 1:
+            await trio.lowlevel.checkpoint()
+        gc.collect()
+        assert tracemalloc.get_traced_memory()[0] < 2 << 20
+
+
+async def test_to_connect_again_is_no_way_around_the_limits(mock_clock: trio.testing.MockClock) -> None:
+    async with port() as (world, requests, _):
+        for _ in range(2):
+            stream, _ = await call(world, CLIENT)
+            await stream.send_all(calls(5, 1000))
+            await stream.aclose()
+            await trio.testing.wait_all_tasks_blocked(0.05)
+        assert len(requests.taken) == 1000
+        mock_clock.jump(0.1)
+        await requests.wait_count(2000)
 
 
 async def test_programs_cannot_take_the_last_places_from_the_operator() -> None:

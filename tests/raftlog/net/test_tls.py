@@ -91,6 +91,18 @@ async def test_many_handshakes_at_once_do_not_hold_the_event_loop() -> None:
             nursery.cancel_scope.cancel()
 
 
+async def test_a_stranger_may_send_only_little(mock_clock: trio.testing.MockClock) -> None:
+    """The beginning of a ClientHello of 128 KB. TLS would keep all of it. No time passes, so no time-out helps."""
+    port = server(certificate("server"))
+    async with trio.open_nursery() as nursery:
+        address = await nursery.start(port.serve, ("127.0.0.1", 0))
+        async with await trio.open_tcp_stream(*address) as caller:
+            await caller.send_all(b"\x16\x03\x01\x3e\x80\x01\x01\xf4\x00" + bytes(15_996))
+            await trio.testing.wait_all_tasks_blocked(0.1)
+            assert caller.socket.is_readable() and port.connections == 0
+        nursery.cancel_scope.cancel()
+
+
 async def test_who_listens_reads_nothing_and_who_ends_the_encryption_is_found_out() -> None:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
