@@ -36,6 +36,8 @@ class CommandReader:
         self.limit_bytes = STRANGER_BYTES
         self.wanted = 0
         """How many bytes the next word lacks."""
+        self.too_long_name = b""
+        """How the last command began that became `TOO_LONG`."""
         self._data = b""
         self._at = 0
         """Where the next command begins in the data, or its next word. After a long word this may be still to come."""
@@ -44,8 +46,8 @@ class CommandReader:
         """How many words the present command has; 0 between two commands."""
         self._room = 0
         """How many more bytes it may have."""
-        self._too_long = False
-        """Some of its words were skipped."""
+        self._skipped = 0
+        """How many of its words were skipped."""
         self._wrong = ""
         """Why nothing more can be read. What follows may be the bytes of a value, and must not be taken for commands."""
 
@@ -74,13 +76,17 @@ class CommandReader:
         except RedisError as error:
             self._wrong = str(error)
             raise
+        finally:
+            size = len(self._data)
+            if 2 * self._at > size:  # not each time: that would copy a pipeline once for each command
+                self._data, self._at = self._data[self._at :], max(self._at - size, 0)
 
     def _next(self) -> list[bytes] | None:
         if not self._count and (line := self._begin()) is not None:
             return line
         data, at, words, room = self._data, self._at, self._words, self._room
         size = len(data)
-        for _ in range(self._count - len(words)):
+        for _ in range(self._count - len(words) - self._skipped):
             end = data.find(b"\r\n", at, at + NUMBER_BYTES)
             length = _number(data, at, end, b"$") if end > 0 else -1
             if not 0 <= length <= room:
@@ -88,8 +94,7 @@ class CommandReader:
                     break
                 if self._stranger or not 0 <= length <= SKIPPED_BYTES:
                     raise RedisError("ERR Protocol error: invalid bulk length")
-                self._too_long = True
-                words.append(b"")
+                self._skipped += 1
                 at = end + 2 + length + 2
                 continue
             begin, end = end + 2, end + 2 + length
@@ -100,13 +105,11 @@ class CommandReader:
             room -= length + WORD_BYTES
             at = end + 2
         self._at, self._room = at, room
-        if not self._count or len(words) < self._count:
+        if not self._count or len(words) + self._skipped < self._count:
             return None
         self._words, self._count, self.wanted = [], 0, 0
-        if at == size:
-            self._data, self._at = b"", 0
-        if self._too_long:
-            self._too_long = False
+        if self._skipped:
+            self._skipped, self.too_long_name = 0, words[0][:NUMBER_BYTES] if words else b""
             return [TOO_LONG]
         return words
 

@@ -20,9 +20,11 @@ import hmac
 import os
 import resource
 import select
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
+from math import inf
 from random import Random
 from time import perf_counter
 from typing import Any
@@ -81,7 +83,11 @@ TOGETHER, TOGETHER_BYTES = 64, 256 << 10
 """The most commands of one connection, and their bytes, that are done together."""
 LARGE_AT_ONCE, LARGE_BYTES = 3, 8 << 20
 """How many commands on many keys are done at once for one token, and the bytes of their keys and of those that wait."""
-TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys wait for this token"
+TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
+STALLED_S = 2.0
+"""While too many replies are unread, a client must read or send something in each such time."""
+UNREAD_TIMES = 8
+"""Replies to writes and ECHO cannot wait. With them, so many times `unread_all_max` may be unread."""
 STRANGER_COMMANDS = 16
 """A client that has sent so many commands, and has not proved a token, is disconnected."""
 TOKENS_S = 1.0
@@ -96,8 +102,8 @@ VERSION = b"7.2.0"
 
 
 class _Kept:
-    """Limits the bytes that all connections keep together. Above the limit, the one that has kept some for longest is
-    closed."""
+    """Limits the bytes that all connections keep together. Above the limit, the token that keeps most loses the
+    connection that has kept some for longest."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -110,16 +116,61 @@ class _Kept:
             return
         self._sizes[connection] = size
         while sum(self._sizes.values()) > self._most:
-            oldest = next(iter(self._sizes))
-            del self._sizes[oldest]
-            oldest.close("the clients of Redis keep too many bytes, and this one has done so for longest")
+            self._close(self._of_largest_token()[0], "has done so for longest")
+
+    def _of_largest_token(self) -> list[_Connection]:
+        sums = Counter[bytes]()
+        for connection, size in self._sizes.items():
+            sums[connection.token] += size
+        token = sums.most_common(1)[0][0]
+        return [connection for connection in self._sizes if connection.token == token]
+
+    def _close(self, connection: _Connection, why: str) -> None:
+        self.note(connection, 0)
+        connection.close(f"the clients of its token keep too many bytes, and this one {why}")
+
+
+class _Unread(_Kept):
+    """Replies that clients have not read. Above `enough` bytes, the large reads of tokens that have such replies wait."""
+
+    def __init__(self, enough: int) -> None:
+        super().__init__(UNREAD_TIMES * enough)
+        self._enough = enough
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def note(self, connection: _Connection, size: int) -> None:
+        """See `_Kept.note`."""
+        if size < self._sizes.get(connection, 0):
+            self._waiting.unpark_all()
+        super().note(connection, size)
+
+    def too_many(self) -> list[_Connection]:
+        """The connections with unread replies, if those are above the limit."""
+        return list(self._sizes) if sum(self._sizes.values()) > self._enough else []
+
+    def full(self, token: bytes) -> bool:
+        """Whether large reads of this token must wait."""
+        return any(connection.token == token for connection in self.too_many())
+
+    async def room(self, token: bytes) -> None:
+        """Wait until they need not."""
+        while self.full(token):
+            await self._waiting.park()
+
+    def close_stalled(self) -> None:
+        """Above the limit, the token that keeps most loses the connections that made no progress since the last call."""
+        for connection in self._of_largest_token() if self.too_many() else ():
+            if connection.stalled:
+                self._close(connection, "reads nothing")
+        for connection in self._sizes:
+            connection.stalled = True
 
 
 class _Connection:
     """One client. Its commands are done in order.
 
-    Invariant: nothing is read while a command is being done, or while replies wait for the client. So a client that sends
-    much or reads nothing only stops itself.
+    Invariant: no command begins while one is being done, or while replies wait for the client. But in the second case we
+    go on reading, because many clients send a whole pipeline before they read.
     """
 
     def __init__(self, server: RedisServer, fd: int, number: int) -> None:
@@ -149,6 +200,14 @@ class _Connection:
         """One of them was wrong."""
         self.watched: dict[bytes, int] = {}
         """The versions of the keys that the client watches; 0 if they were missing."""
+        self.failed_watches = 0
+        """How many WATCH commands have not succeeded since the last EXEC, DISCARD or UNWATCH."""
+        self.stalled = False
+        """No byte came or went since `_Unread.close_stalled`."""
+        self._ahead = bytearray()
+        """What came while replies waited. The reader gets it in pieces, as from the socket."""
+        self._all_read = False
+        """The client sends nothing more, but may still read."""
         self.one_by_one: list[Action] = []
         """Reads that were too large together. They come before the next command."""
         self._next: list[bytes] | None = None
@@ -167,6 +226,7 @@ class _Connection:
         if why:
             self.server.troubles(f"a Redis client was disconnected: {why}", why)
         self._rest = b""
+        self._ahead.clear()
         self.closed.set()
         self.known.set()
 
@@ -181,7 +241,7 @@ class _Connection:
             self.close()
         elif events & WRITABLE:
             self.go_on()
-        elif self.busy or self.resumes:
+        elif (self.busy or self.resumes) and not self._rest:
             self._listen(0)
         else:
             self._read()
@@ -193,11 +253,30 @@ class _Connection:
             return
         except OSError:
             data = b""
-        if data:
+        if self._rest:
+            self._ahead += data
+            self._all_read, self.stalled = not data, False
+            self._wait_for_client()
+            self._note_arriving()
+        elif data:
             self.reader.feed(data)
             self.go_on()
         else:
             self.close()
+
+    def _wait_for_client(self) -> None:
+        self._listen(WRITABLE if self._all_read or not self.known.is_set() else WRITABLE | READABLE)
+
+    def _note_arriving(self) -> None:
+        size = self.reader.waiting + len(self._ahead) + self.queued_bytes
+        if self._next:
+            size += size_of(self._next)
+        if not self.closed.is_set():
+            self.server.arriving.note(self, size)
+
+    def _resume(self) -> None:
+        self.resumes = True
+        self.server.continue_soon(self)
 
     def go_on(self) -> None:
         """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
@@ -212,6 +291,11 @@ class _Connection:
                 self.server.ask(self, [self.one_by_one.pop(0)])
                 break
             if (words := self._next_or_end()) is None:
+                if self._ahead:
+                    size = max(RECEIVE_BYTES, self.reader.wanted)
+                    self.reader.feed(bytes(self._ahead[:size]))
+                    del self._ahead[:size]
+                    self._resume()
                 break
             if words:
                 self.server.begin(self, words)
@@ -220,11 +304,9 @@ class _Connection:
                 self.ends = self.ends or self._tries == STRANGER_COMMANDS
         else:
             if not self.busy:
-                self.resumes = True
-                self.server.continue_soon(self)
+                self._resume()
         self.flush()
-        if not self.closed.is_set():
-            self.server.arriving.note(self, self.reader.waiting + self.queued_bytes)
+        self._note_arriving()
 
     def _next_or_end(self) -> list[bytes] | None:
         try:
@@ -254,13 +336,12 @@ class _Connection:
         if not self.closed.is_set():
             for value in replies:
                 self.reply(value)
-            if self.one_by_one or self._next is not None or self.reader.waiting:
-                self.resumes = True
-                self.server.continue_soon(self)
+            if self.one_by_one or self._next is not None or self.reader.waiting or self._ahead:
+                self._resume()
             self.flush()
 
     def flush(self) -> None:
-        """Send what the socket takes. Read again once everything is sent."""
+        """Send what the socket takes."""
         if self.closed.is_set():
             return
         if not (self._replies or self._rest or self.ends) and self._events == READABLE:
@@ -277,15 +358,16 @@ class _Connection:
             except OSError:
                 self.close()
                 return
+            self.stalled = False
             self._rest = memoryview(self._rest)[sent:] if sent < len(self._rest) else b""
-        self.server.unread.note(self, self._rest_bytes if self._rest else 0)
+        self.server.unread.note(self, self._rest_bytes + sum(map(len, self._replies)) if self._rest else 0)
         if self._rest:
-            self._listen(WRITABLE)
+            self._wait_for_client()
         elif self.ends:
             self.close()
         elif not (self.busy or self.resumes):
             self._listen(READABLE)
-        elif self._events == WRITABLE:
+        elif self._events & WRITABLE:
             self._listen(0)
 
 
@@ -334,9 +416,11 @@ def _rows(replies: list[list[Any]]) -> list[Any] | None:
 
 
 class _Share:
-    """The commands on many keys of one token. Each takes much time and memory, so few are done at once."""
+    """The commands on many keys of one token. Each takes much time and memory, so few are done at once.
+    `room` waits until there is room for a reply."""
 
-    def __init__(self) -> None:
+    def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint) -> None:
+        self._room = room
         self._places = trio.Semaphore(LARGE_AT_ONCE)
         self._size = 0
 
@@ -347,13 +431,12 @@ class _Share:
         self._size += size
         try:
             with trio.move_on_after(DEADLINE_S) as waiting:
-                await self._places.acquire()
-            if waiting.cancelled_caught:
-                raise RedisError(TRY_AGAIN)
-            try:
-                return await call(*args)
-            finally:
-                self._places.release()
+                async with self._places:
+                    await self._room()
+                    if not waiting.cancel_called:
+                        waiting.deadline = inf  # the call has its own
+                        return await call(*args)
+            raise RedisError(TRY_AGAIN)
         finally:
             self._size -= size
 
@@ -376,7 +459,7 @@ class RedisServer:
         self.clients = clients
         self.troubles = Troubles(on_trouble)
         self.arriving = _Kept(self._limits.arriving_bytes_max)
-        self.unread = _Kept(self._limits.unread_all_max)
+        self.unread = _Unread(self._limits.unread_all_max)
         self._router = clients[0].router
         self._node = node
         self._access = access
@@ -387,7 +470,7 @@ class RedisServer:
         self._open: dict[int, _Connection] = {}
         self._strangers: dict[_Connection, None] = {}
         """Those that have not proved a token."""
-        self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
+        self._shares: dict[bytes, _Share] = {}
         self._asked: list[_Request] = []
         """What the node gets next."""
         self._ready: list[_Connection] = []
@@ -407,6 +490,7 @@ class RedisServer:
                 self._nursery.start_soon(self._read)
                 self._nursery.start_soon(self._continue)
                 self._nursery.start_soon(self._check_tokens)
+                self._nursery.start_soon(self._check_progress)
                 await trio.serve_listeners(self._connection, listeners)
 
     async def _connection(self, stream: trio.SocketStream) -> None:
@@ -445,6 +529,13 @@ class RedisServer:
                 if connection.token and self._access.find(connection.token) is None:
                     connection.close("its token was withdrawn")
                     await trio.lowlevel.checkpoint()
+
+    async def _check_progress(self) -> None:
+        while True:
+            await trio.sleep(STALLED_S)
+            # Try to send: `epoll` says nothing until a slow client has read a megabyte or so.
+            await self._serve_each([(connection, WRITABLE) for connection in self.unread.too_many()])
+            self.unread.close_stalled()
 
     async def _read(self) -> None:
         """Read from the connections that have sent something."""
@@ -496,6 +587,8 @@ class RedisServer:
             connection.reply(reply)
 
     def _do(self, connection: _Connection, name: bytes, words: list[bytes]) -> Any:
+        if name == b"WATCH" or (name == TOO_LONG and connection.reader.too_long_name.upper() == b"WATCH"):
+            connection.failed_watches += 1  # until it has succeeded
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
         if entry is None:
             self._allow(connection, Role.READ)
@@ -582,7 +675,7 @@ class RedisServer:
             code, *fields = loads(body) if type(body) is bytes else body
             found = results(*fields) if code == Code.OK else [None] if code == Code.NO_KEY else None
             if found is not None:
-                connection.finish(answers(actions, found))
+                self._answer(connection, actions, answers(actions, found))
             elif code == Code.MAYBE:
                 connection.finish([error_of(Maybe(fields[0]))] * len(actions))
             elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
@@ -610,21 +703,31 @@ class RedisServer:
             return read, [first], _ROWS[read]
         return (Method.GET_MANY, [[step.key for step in steps]], _rows) if read is Method.GET else None
 
-    async def _ask_client(self, connection: _Connection, actions: Sequence[Action]) -> None:
+    def _answer(self, connection: _Connection, actions: Sequence[Action], replies: list[Any]) -> None:
+        """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
+        if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
+            self._nursery.start_soon(partial(self._ask_client, connection, actions, large=True))
+        else:
+            connection.finish(replies)
+
+    async def _ask_client(self, connection: _Connection, actions: Sequence[Action], *, large: bool = False) -> None:
         async def job() -> list[Any]:
             return await Job(connection.client, actions, connection.closed.is_set).replies()
 
         keys = [step.key for action in actions for step in action.steps]
-        many = len(keys) > (1 if actions[0].read else STEPS_TOGETHER)
+        large = large or len(keys) > (1 if actions[0].read else STEPS_TOGETHER)
         try:
-            replies = await (self._shares[connection.token].run(size_of(keys), job) if many else job())
+            replies = await (self._shares[connection.token].run(size_of(keys), job) if large else job())
         except KvError as error:
             replies = [error_of(error)] * len(actions)
         except RedisError as error:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
             if isinstance(error, TooLarge) and len(actions) > 1:
                 connection.one_by_one, replies = list(actions), []
-        connection.finish(replies)
+        if large:
+            connection.finish(replies)
+        else:
+            self._answer(connection, actions, replies)
 
     def _call_large(self, connection: _Connection, words: Sequence[bytes], *call: Any) -> None:
         """As `_call`, for a command on many keys. It keeps `words` while it waits for its turn."""
@@ -692,6 +795,8 @@ class RedisServer:
 
     def _welcome(self, connection: _Connection, token: bytes) -> None:
         connection.token = token
+        if token not in self._shares:
+            self._shares[token] = _Share(partial(self.unread.room, token))
         connection.reader.limit_bytes = COMMAND_BYTES
         self._strangers.pop(connection, None)
         connection.known.set()
@@ -751,7 +856,10 @@ class RedisServer:
         queued, watched, broken = connection.queued, connection.watched, connection.broken
         if queued is None:
             raise RedisError("ERR EXEC without MULTI")
+        unguarded = connection.failed_watches
         _discard(connection)
+        if unguarded:
+            raise RedisError("EXECABORT Transaction discarded because a WATCH on this connection has failed.")
         if broken:
             raise RedisError("EXECABORT Transaction discarded because of previous errors.")
         checks = tuple(Check(key, version) for key, version in watched.items())
@@ -799,11 +907,12 @@ async def _watch(connection: _Connection, keys: Sequence[bytes]) -> str:
     if len(connection.watched) + len(keys) > MAX_STEPS:
         raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
     connection.watched = {**await watched(connection.client, keys), **connection.watched}
+    connection.failed_watches -= 1
     return "OK"
 
 
 def _unwatch(connection: _Connection) -> str:
-    connection.watched = {}
+    connection.watched, connection.failed_watches = {}, 0
     return "OK"
 
 

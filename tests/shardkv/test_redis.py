@@ -625,7 +625,7 @@ def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.
 
 
 def test_who_has_kept_bytes_for_longest_is_disconnected_first() -> None:
-    kept, clients = _Kept(1_000_000), [Mock(), Mock(), Mock()]
+    kept, clients = _Kept(1_000_000), [Mock(token=b"a") for _ in range(3)]
     for client, size in zip((*clients, clients[0]), (300_000, 300_000, 300_000, 500_000), strict=True):
         kept.note(client, size)
     assert [client.close.called for client in clients] == [True, False, False]

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import cProfile
 import gc
+import select
 import shlex
+import socket
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,11 +24,12 @@ from shardkv import redis_server
 from shardkv.client import Row
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.redis_commands import KeyCalls, RedisError
-from shardkv.redis_protocol import STRANGER_WORDS, CommandReader, _typed
-from shardkv.redis_server import LARGE_AT_ONCE, LARGE_BYTES, READABLE, _Connection, _Share
+from shardkv.redis_protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
+from shardkv.redis_server import LARGE_AT_ONCE, LARGE_BYTES, READABLE, _Connection, _Kept, _Share
 from shardkv.tools.settings import new_token
-from tests.shardkv.served import Cluster
+from tests.shardkv.served import LIMIT_S, Cluster
 from tests.shardkv.test_redis import LEADER, OTHER, asked, connected, logged_in, said
 
 
@@ -190,3 +194,93 @@ def test_a_reader_never_causes_a_write(cluster: Cluster, peer: int, monkeypatch:
         pipe.multi()
         with pytest.raises(redis.WatchError):
             pipe.get("{a}1").execute()
+
+
+@pytest.mark.parametrize("rest", [b"\n", b"*", b"*9999\r\n" + b"$0\r\n\r\n" * 9000], ids=["line", "part", "skipped"])
+def test_what_was_read_is_not_kept(rest: bytes) -> None:
+    reader = CommandReader()
+    reader.limit_bytes = 10_000
+    reader.feed(encode([b"INFO", bytes(9000)], 2) + rest)
+    assert list(iter(reader.next, None))
+    assert len(reader._data) + len(reader._words) < 100
+
+
+def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
+    server = cluster.redis_servers[LEADER]
+    connection = _Connection(server, -1, 0)
+    connection.busy = True
+    connection.give_back([b"ECHO", bytes(100_000)])
+    connection.go_on()
+    assert server.arriving._sizes[connection] > 100_000
+
+
+def keeping(cluster: Cluster, kept: _Kept, *tokens: bytes) -> list[_Connection]:
+    """Connections that keep 100 KB each."""
+    connections = [_Connection(cluster.redis_servers[LEADER], -1, 0) for _ in tokens]
+    for connection, token in zip(connections, tokens, strict=True):
+        connection.token = token
+        kept.note(connection, 100_000)
+    return connections
+
+
+async def test_the_token_that_keeps_most_loses_a_connection(cluster: Cluster) -> None:
+    connections = keeping(cluster, _Kept(250_000), b"a", b"b", b"b")
+    assert [connection.closed.is_set() for connection in connections] == [False, True, False]
+
+
+async def test_only_a_client_without_progress_is_disconnected(cluster: Cluster) -> None:
+    unread = redis_server._Unread(250_000)
+    connections = keeping(cluster, unread, b"a", b"b", b"b")
+    assert [unread.full(token) for token in (b"b", b"c")] == [True, False]
+    unread.close_stalled()
+    connections[1].stalled = False
+    unread.close_stalled()
+    assert [connection.closed.is_set() for connection in connections] == [False, False, True]
+
+
+@pytest.mark.parametrize("command", [b"GET a\n", b"MGET a a\n"])
+def test_clients_that_read_wait_for_room(monkeypatch: pytest.MonkeyPatch, command: bytes) -> None:
+    """Their replies are also more than `UNREAD_TIMES` allows, so they must not all be kept."""
+    monkeypatch.setattr(redis_server, "STALLED_S", LIMIT_S)
+    monkeypatch.setattr(redis_server, "DEADLINE_S", LIMIT_S)
+    monkeypatch.setattr(redis_server, "ServerLimits", lambda: ServerLimits(unread_all_max=1 << 20))
+    monkeypatch.setattr(redis_server, "tune", small_buffers)
+    cluster, value = Cluster(), bytes(600_000)
+    with ExitStack() as stack:
+        stack.callback(cluster.end)
+        client = stack.enter_context(connected(cluster))
+        client.set("a", value)
+        found = {stack.enter_context(logged_in(cluster, command + b"QUIT\n")): 0 for _ in range(20)}
+        for connection in found:
+            assert connection.recv(5) == b"+OK\r\n"
+        assert client.get("small") is None
+        while found:
+            connection = select.select(list(found), [], [], LIMIT_S)[0][0]
+            found[connection] += (size := len(connection.recv(1 << 20)))
+            assert size or found.pop(connection) > command.count(b"a") * len(value)
+
+
+def small_buffers(stream: trio.SocketStream, _: float) -> None:
+    """So that the system does not keep everything."""
+    for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+        stream.setsockopt(socket.SOL_SOCKET, option, 100_000)
+
+
+def test_a_client_may_send_a_pipeline_before_it_reads(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redis_server, "tune", small_buffers)
+    values = [bytes([number]) * 100_000 for number in range(100)]
+    data = b"".join(encode([b"SET", b"a", value], 2) + b"GET a\n" for value in values)
+    with logged_in(cluster, data) as connection, connection.makefile("rb") as replies:
+        connection.shutdown(socket.SHUT_WR)
+        assert replies.read().split(b"+OK\r\n")[2:] == [encode(value, 2) for value in values]
+    monkeypatch.setattr(cluster.redis_servers[LEADER].arriving, "_most", 500_000)
+    with logged_in(cluster, b"") as connection, pytest.raises(ConnectionError):
+        connection.sendall(data)
+
+
+@pytest.mark.parametrize("sizes", [[], [1, 401], [COMMAND_BYTES]])
+def test_exec_does_nothing_after_a_failed_watch(cluster: Cluster, sizes: list[int]) -> None:
+    watch = encode([b"watch", *map(bytes, sizes)], 2)
+    found = asked(cluster, watch + b"WATCH b\n" + b"MULTI\nINCR a\nEXEC\n" * 2 + b"QUIT\n")
+    assert b"-EXECABORT" in found
+    assert found.endswith(b"*1\r\n:1\r\n+OK\r\n")
