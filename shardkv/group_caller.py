@@ -297,9 +297,9 @@ class GroupCaller:
 
 
 class _RepeatedRequest:
-    """A request whose first reply is late. It is sent again to the same peer, then to the others one after another,
-    with longer and longer pauses. If a peer names the leader, the request goes there at once, unless it was just sent
-    there."""
+    """A request whose first reply is late. It is sent again to the peer that probably leads, with longer and longer
+    pauses. From the second time on, the other peers get it too, one after another. If a peer names the leader, the
+    request goes there at once, unless it was just sent there."""
 
     def __init__(self, caller: GroupCaller, request: _Request) -> None:
         self._caller = caller
@@ -343,6 +343,8 @@ class _RepeatedRequest:
             elif due <= trio.current_time():
                 if request.free or caller.may_repeat():
                     self._send(nursery, server)
+                    if caller.likely_leader != server and caller.likely_leader not in self._gone:
+                        self._send(nursery, caller.likely_leader)
                     server = caller.other_than(server)
                 due, gap_s = due + gap_s, 1.25 * gap_s
             with trio.move_on_at(due):

@@ -105,6 +105,24 @@ def test_others_are_asked_while_the_leader_is_silent() -> None:
     simulate(body)
 
 
+def test_the_leader_is_asked_again_even_if_no_follower_names_it() -> None:
+    async def body(world: SimWorld) -> None:
+        def answer_the_fourth(requests: Sequence[Request]) -> None:
+            taken.extend(requests)
+            if len(taken) == 4:
+                taken[-1].reply([Code.OK])
+
+        taken: list[Request] = []
+        followers = [f"follower-{number}" for number in range(6)]
+        world.host("leader").serve(1, answer_the_fourth)
+        for name in followers:
+            world.host(name).serve(1, lambda requests: None)
+        caller = GroupCaller(world.net.rpc(world.host("client")), 1, ["leader", *followers], rng=world.rng("c"))
+        assert await caller.call(1, [], deadline_s=0.5) == [Code.OK]
+
+    simulate(body)
+
+
 def test_a_try_at_a_group_that_is_gone_ends_once_each_server_was_asked() -> None:
     """The next try may be at the group that has its shards now."""
 
