@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 import trio
 
 from shardkv.protocol import Code
+from shardkv.raftlog.net.base import Request
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
 
 FORKED = """
@@ -38,16 +39,16 @@ async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_it
     with trio.fail_after(LIMIT_S):
         async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
             world = TcpWorld(nursery, stack)
-            connected: list[int] = []
+            puts: dict[bytes, tuple[int, object]] = {}  # by command, because a put is sent again if its reply is late
 
-            def answer(request: object) -> list[int]:
-                connected.append(world.servers[0].clients)
+            def answer(request: Request) -> list[int]:
+                session, *_, command = request.args
+                puts.setdefault(command, (session, getattr(request, "_client")))  # noqa: B009  # only TCP has it
                 return [Code.OK, 1, 0]
 
-            requests = Requests(answer)
-            await world.start(0, requests)
+            await world.start(0, Requests(answer))
             await trio.run_process([sys.executable, "-c", FORKED, world.address(0), str(GID)], stderr=subprocess.STDOUT)
             nursery.cancel_scope.cancel()
-    (first, *_), (child, *_), (parent, *_) = (request.args for request in requests.taken)
-    assert child != first == parent
-    assert connected == [1, 2, 1]
+    sessions, connections = zip(*puts.values(), strict=True)
+    for first, child, parent in (sessions, connections):
+        assert child != first == parent
