@@ -19,6 +19,7 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from copy import copy
+from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
 from random import Random, SystemRandom
@@ -59,6 +60,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tls import caller_context
 from shardkv.router import QUERY, GroupFinder, Router, Routing, SingleGroupRouter, decode_routing
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
@@ -614,6 +616,9 @@ class Options(TypedDict, total=False):
     """The token that this client proves to the servers. It decides what the client may do. By default it is the variable
     SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`, SHARDKV_DIR or
     `shardkv-data`."""
+    ca: str | os.PathLike[str] | None
+    """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only servers
+    whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory."""
     cluster: bytes
     """The cluster's id. The client then refuses to talk to any other cluster that listens at the same addresses."""
     sessions: bool
@@ -665,20 +670,35 @@ def make_group_client(
 
 TOKEN_FILE = "admin.token"
 """The file in a cluster's directory with the operator's token, or any other token of the cluster."""
+CA_FILE = "ca.crt"
 
 
-def find_token(folder: Path | None = None) -> Token | None:
-    """The token that this process should use; see `Options.token`. Raises `ValueError` if the text is not a token."""
-    if text := os.environ.get("SHARDKV_TOKEN"):
+def find_token(folder: Path | None = None, text: str | None = None) -> Token | None:
+    """The token that this process should use, with its certificate authority; see `Options`. `folder` is the cluster's
+    directory, and `text` the token, if the caller has named them. Raises `ValueError`."""
+    if text is not None:
+        token = Token.parse(text) if text else None
+    elif text := os.environ.get("SHARDKV_TOKEN"):
         try:
-            return Token.parse(text)
+            token = Token.parse(text)
         except ValueError as error:
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
-    folder = folder or Path(os.environ.get("SHARDKV_DIR", "shardkv-data"))
-    try:
-        return Token.parse((folder / TOKEN_FILE).read_text(encoding="ascii"))
-    except (OSError, UnicodeDecodeError):
-        return None
+    else:
+        folder = folder or Path(os.environ.get("SHARDKV_DIR", "shardkv-data"))
+        try:
+            token = Token.parse((folder / TOKEN_FILE).read_text(encoding="ascii"))
+        except (OSError, UnicodeDecodeError):
+            return None
+    beside = folder / CA_FILE if folder is not None and (folder / CA_FILE).exists() else None
+    return _with_authority(token, os.environ.get("SHARDKV_CA") or beside)
+
+
+def _with_authority(token: Token | None, ca: str | os.PathLike[str] | None) -> Token | None:
+    """Raises `ValueError` if the file cannot be used."""
+    path = None if ca is None else Path(ca).absolute()
+    if path is not None:
+        caller_context(path)
+    return None if token is None else replace(token, ca=path)
 
 
 def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
@@ -696,8 +716,8 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         folder = Path(where)
         addresses, cluster = _read_cluster(folder)
         options = {**options, "cluster": cluster}
-    if "token" not in options and (token := find_token(folder)) is not None:
-        options = {**options, "token": token.text}
+    if (token := find_token(folder, options.get("token"))) is not None:
+        options = {"ca": token.ca, **options, "token": token.text}
     return tuple(addresses), options
 
 
@@ -715,10 +735,11 @@ def _unopened(
     cluster: bytes = b"",
     routes: Mapping[str, str] | None = None,
     token: str = "",
+    ca: str | os.PathLike[str] | None = None,
     **options: Any,
 ) -> tuple[TcpRpcClient, Client]:
     """A client and its network. The network must be opened before the first call."""
-    network = TcpRpcClient(cluster, routes, Token.parse(token) if token else None)
+    network = TcpRpcClient(cluster, routes, _with_authority(Token.parse(token) if token else None, ca))
     return network, make_client(network, addresses, SystemRandom(), **options)
 
 

@@ -99,8 +99,8 @@ class PeerSpec:
     """The cluster's token, which the peers prove to each other. None: everybody may do everything."""
     admins: tuple[bytes, ...] = ()
     """The verifiers of the operator's tokens."""
-    certificate: Path | None = None
-    """The file for TLS."""
+    certificate: Certificate | None = None
+    """For TLS."""
     port: ServerLimits | None = None
     """The limits of the TCP port. None: the defaults."""
     metrics: Address | None = None
@@ -400,7 +400,7 @@ class PeerHost:
             self._trouble,
             about_peer=node.at_once(about_peer, alone=True),
             access=access,
-            certificate=None if spec.certificate is None else Certificate(spec.certificate),
+            certificate=spec.certificate,
             encrypt=spec.encrypt,
             limits=spec.port,
         )

@@ -20,7 +20,6 @@ from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.raftlog.net.tls import Certificate
 from shardkv.server import Gate, GroupServer
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
@@ -107,7 +106,7 @@ class KvServerHost:
                 on_trouble=self._trouble,
                 about_peer=Gate(about_peer, NEEDS),
                 access=access,
-                certificate=None if spec.certificate is None else Certificate(spec.certificate),
+                certificate=spec.certificate,
                 encrypt=spec.encrypt,
                 limits=spec.port,
             )

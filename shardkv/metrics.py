@@ -60,6 +60,9 @@ def _families(status: Mapping[str, Any]) -> Iterator[tuple[str, str, str, list[S
     yield "shardkv_cut_connections", "counter", "Connections that ended because of a limit.", cut
     yield "shardkv_requests", "counter", "Requests answered.", one(port["answered"])
     yield "shardkv_request_seconds", "counter", "Time that all of them took together.", one(port["answered_s"])
+    if port["certificate"] is not None:
+        about = "When its certificate or its authority's expires, in unix time."
+        yield "shardkv_certificate_expiry_seconds", "gauge", about, one(port["certificate"]["expires_s"])
 
 
 def metrics_text(status: Mapping[str, Any]) -> str:

@@ -463,13 +463,15 @@ class LocalCluster:
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
 
     async def status(self) -> list[dict[str, Any]]:
-        """The state of every peer: name, gid, peer, address, state (running, paused, dead, silent or removed), pid.
-        If the peer answers, also the keys of PEER_STATUS (`shardkv.admin`)."""
+        """The state of every peer: name, gid, peer, address, state (running, paused, dead, silent or removed), pid,
+        denied (why a handshake failed, or None). If the peer answers, also the keys of PEER_STATUS (`shardkv.admin`)."""
         manifest = self.manifest
         addresses = self.addresses()
         paused = {name for name in addresses if manifest.local and self.process(name).is_paused()}
+        denied: dict[str, str] = {}
         async with network(manifest.cluster, manifest.token) as rpc:
-            answers = await peer_statuses(rpc, {name: at for name, at in addresses.items() if name not in paused}, 1.0)
+            asked = {name: at for name, at in addresses.items() if name not in paused}
+            answers = await peer_statuses(rpc, asked, 1.0, denied)
         found = []
         for name, address in addresses.items():
             gid, peer = self._numbers(name)
@@ -478,7 +480,7 @@ class LocalCluster:
             if manifest.local and pid is None:
                 state = "dead" if manifest.groups[gid].active else "removed"
             own = {"name": name, "gid": gid, "peer": peer, "address": address, "state": state, "pid": pid}
-            found.append({**answers.get(name, {}), **own})
+            found.append({**answers.get(name, {}), **own, "denied": denied.get(name)})
         return found
 
     def deaths(self) -> list[str]:

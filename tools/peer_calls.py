@@ -14,7 +14,7 @@ import trio
 
 from shardkv.errors import Refused
 from shardkv.protocol import Code, Method
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, Untrusted
 from shardkv.tools.settings import peer_name
 
 if TYPE_CHECKING:
@@ -103,26 +103,27 @@ async def controllers_at(
 
 
 async def peer_statuses(
-    rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S
+    rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S, denied: dict[str, str] | None = None
 ) -> dict[str, dict[str, Any]]:
-    """The state of each peer that answers, by name. Raises `Denied` if no peer accepts the token."""
+    """The state of each peer that answers, by name. If the token or a peer's certificate is not accepted, the reason is
+    put into `denied`. Raises `Denied` if that happens and no peer answers."""
     found: dict[str, dict[str, Any]] = {}
-    denied: list[Denied] = []
+    reasons = {} if denied is None else denied
 
     async def ask(name: str, address: str) -> None:
         try:
             if (status := await _status(rpc, address, timeout_s)) is not None:
                 found[name] = status
-        except Denied as refusal:
-            denied.append(refusal)
+        except (Denied, Untrusted) as refusal:
+            reasons[name] = str(refusal)
         except CallFailed:
             pass
 
     async with trio.open_nursery() as nursery:
         for name, address in addresses.items():
             nursery.start_soon(ask, name, address)
-    if denied and not found:
-        raise denied[0]
+    if reasons and not found:
+        raise Denied(next(iter(reasons.values())))
     return {name: found[name] for name in addresses if name in found}
 
 
@@ -134,14 +135,15 @@ async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequenc
         routing = await controller_client(rpc, controllers).routing(deadline_s=CONTROLLERS_S)
         groups = {0: controllers, **{gid: there for gid, there in routing.addresses.items() if gid}}
         named = {peer_name(gid, peer): at for gid, there in groups.items() for peer, at in enumerate(there)}
-        answers = await peer_statuses(rpc, named, 1.0)
+        denied: dict[str, str] = {}
+        answers = await peer_statuses(rpc, named, 1.0, denied)
     rows = []
     for gid, there in sorted(groups.items()):
         for peer, address in enumerate(there):
             name = peer_name(gid, peer)
             state = "running" if name in answers else "silent"
             own = {"name": name, "gid": gid, "peer": peer, "address": address, "state": state, "pid": None}
-            rows.append({**answers.get(name, {}), **own})
+            rows.append({**answers.get(name, {}), **own, "denied": denied.get(name)})
     return rows
 
 

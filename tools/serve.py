@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     import trio
 
     from shardkv.host import PeerSpec
+    from shardkv.raftlog.net.tls import Certificate
 
 
 # --- memory ----------------------------------------------------------------------------------------------------------
@@ -163,10 +164,7 @@ def serve(
         return report.fail("python -O removes the assertions that protect the data: run without -O", USAGE)
     try:
         settings = read_settings(file)
-        if settings.certificate is not None:
-            from shardkv.raftlog.net.tls import Certificate
-
-            Certificate(settings.certificate)
+        certificate = _certificate(settings)
     except (SettingsError, OSError, ValueError) as error:
         return report.fail(str(error), USAGE)
     report.name = settings.name
@@ -174,18 +172,32 @@ def serve(
         failpoints = os.environ.get("SHARDKV_FAILPOINTS")
     if failpoints is not None and not is_loopback(settings.listen[0]):
         return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", USAGE)
-    return _serve(settings, report, new, failpoints, host or _host)
+    return _serve(settings, certificate, report, new, failpoints, host or _host)
 
 
-def _serve(settings: PeerSettings, report: EventWriter, new: bool, failpoints: str | None, host: PeerKind) -> int:
+def _certificate(settings: PeerSettings) -> Certificate | None:
+    if settings.cert is None:
+        return None
+    from shardkv.raftlog.net.tls import Certificate
+
+    return Certificate(settings.cert, settings.key, settings.secret.ca)
+
+
+def _serve(
+    settings: PeerSettings,
+    certificate: Certificate | None,
+    report: EventWriter,
+    new: bool,
+    failpoints: str | None,
+    host: PeerKind,
+) -> int:
     import trio
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
 
-    spec = replace(
-        settings.spec(), failpoints=failpoints is not None, view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND
-    )
+    spec = replace(settings.spec(), view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND)
+    spec = replace(spec, certificate=certificate, failpoints=failpoints is not None)
     if failpoints is not None and (wrong := _arm(failpoints)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
     sys.setswitchinterval(SWITCH_INTERVAL_S)

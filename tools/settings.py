@@ -16,7 +16,9 @@ copied or written again at any time.
     store = "kvraft"                               # where the controllers keep the configuration: kvraft or kvsrv
     shards = 12
     lease_reads = false                            # optional: if true, a leader answers gets under its lease
-    certificate = "server-1-0.pem"                 # optional: the peer's certificate with its key, for TLS
+    cert = "server-1-0.crt"                        # optional: the peer's certificate, for TLS
+    key = "server-1-0.key"                         # optional: its key, if that is not in the same file
+    ca = "ca.crt"                                  # optional: the authority that must have signed all peers' certificates
     keep_exports = 0                               # optional: how many exports the peer keeps (`shardkv.exports`)
     metrics = "127.0.0.1:9100"                     # optional: answer monitors there (`shardkv.metrics`)
     redis = "127.0.0.1:6379"                       # optional: answer Redis' clients there (`shardkv.redis_server`)
@@ -66,7 +68,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -90,6 +92,8 @@ FORMAT = 1
 CLUSTER_ID_BYTES = 16
 TOKEN_FILE = "admin.token"
 """In a cluster's directory: what its commands may do. See `shardkv.client.find_token`."""
+CA_FILE = "ca.crt"
+"""In a cluster's directory: the authority that has signed the certificates of its peers."""
 STORES = ("kvraft", "kvsrv")
 MAX_SHARDS = 1 << 14
 MAX_GROUP_PEERS = 9
@@ -116,7 +120,8 @@ class PeerSettings:
     controllers: tuple[str, ...]
     store: str = "kvraft"
     shards: int = 12
-    certificate: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
     metrics: Address | None = None
     redis: Address | None = None
     limits: Mapping[str, int] = field(default_factory=dict)
@@ -132,7 +137,7 @@ class PeerSettings:
         return f"server-{self.gid}-{self.peer}"
 
     def spec(self) -> PeerSpec:
-        """The same for `shardkv.host`, which runs the peer."""
+        """The same for `shardkv.host`, which runs the peer, but without its certificate."""
         from shardkv.host import PeerSpec  # slow to load, and only needed to run a peer
         from shardkv.raftlog.net.tcp_server import ServerLimits
 
@@ -153,7 +158,6 @@ class PeerSettings:
             keep_exports=self.keep_exports,
             secret=self.secret,
             admins=(self.admin,),
-            certificate=self.certificate,
             metrics=self.metrics,
             redis=self.redis,
             port=ServerLimits(**self.limits),
@@ -191,14 +195,21 @@ def read_settings(path: Path) -> PeerSettings:
         metrics=found.address("metrics") if "metrics" in found else None,
         redis=found.address("redis") if "redis" in found else None,
         limits=found.limits("limits"),
-        certificate=(path.parent / found.text("certificate")).resolve() if "certificate" in found else None,
+        cert=found.file("cert") or found.file("certificate"),  # its name in version 0.1.0
+        key=found.file("key"),
         lease_reads=found.boolean("lease_reads", False),
         routes=found.routes("routes"),
         keep_exports=found.integer("keep_exports", 0, MAX_EXPORTS, 0),
-        secret=found.token("secret"),
+        secret=replace(found.token("secret"), ca=found.file("ca")),
         admin=found.hex("admin", TOKEN_BYTES),
     )
     found.end()
+    _check(settings, found)
+    return settings
+
+
+def _check(settings: PeerSettings, found: TomlTable) -> None:
+    """Raises `SettingsError` if the settings do not fit together."""
     if settings.limits:
         from shardkv.raftlog.net.tcp_server import ServerLimits
 
@@ -210,21 +221,23 @@ def read_settings(path: Path) -> PeerSettings:
         except ValueError as error:
             raise found.wrong("limits", str(error)) from error
     host = settings.listen[0]
-    if settings.certificate is None and settings.secret.encrypt is not False and not is_loopback(host):
+    if settings.cert is None and (settings.key or settings.secret.ca):
+        raise found.wrong("cert", "is missing: `key` and `ca` need it")
+    if settings.cert is None and settings.secret.encrypt is not False and not is_loopback(host):
         raise found.wrong("listen", f"other machines can reach {host}: this needs a certificate (`shardkv init`)")
     if settings.redis is not None:
-        if gid == 0:
+        if settings.gid == 0:
             raise found.wrong(
                 "redis", "the controllers do not answer Redis' clients, only the peers of shard groups do"
             )
         if settings.secret.encrypt is not False and not is_loopback(settings.redis[0]):
             raise found.wrong("redis", f"other machines can reach {settings.redis[0]}, and this port is not encrypted")
-    return settings
 
 
 def settings_text(settings: PeerSettings, base: Path) -> str:
     """The text of a peer's file that will be stored in the folder `base`."""
     own = settings.peers[settings.peer]
+    tls = {"cert": settings.cert, "key": settings.key, "ca": settings.secret.ca}
     return toml_text(
         {
             "format": FORMAT,
@@ -238,7 +251,7 @@ def settings_text(settings: PeerSettings, base: Path) -> str:
             "controllers": list(settings.controllers),
             "store": settings.store,
             "shards": settings.shards,
-            **({} if settings.certificate is None else {"certificate": _under(settings.certificate, base)}),
+            **{name: _under(file, base) for name, file in tls.items() if file is not None},
             **({"lease_reads": True} if settings.lease_reads else {}),
             **({"keep_exports": settings.keep_exports} if settings.keep_exports else {}),
             **({} if settings.metrics is None else {"metrics": address_text(settings.metrics)}),
@@ -343,7 +356,7 @@ class Manifest:
             raise SettingsError(f"{folder / missing} is missing: put it back, the peers can't do without")
         group = self.groups[gid]
         peers = {number: parse_address(text) for number, text in enumerate(group.addresses)}
-        certificate = folder.resolve() / f"{peer_name(gid, peer)}.pem"
+        cert, key = (_if_there(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
         return PeerSettings(
             cluster=self.cluster,
             gid=gid,
@@ -355,11 +368,12 @@ class Manifest:
             controllers=self.controllers,
             store=self.store,
             shards=self.shards,
-            certificate=certificate if certificate.exists() else None,
+            cert=cert,
+            key=key,
             lease_reads=self.lease_reads,
             keep_exports=self.keep_exports,
             redis=("127.0.0.1", self.redis + 10 * (gid - 1) + peer) if self.redis and gid else None,
-            secret=self.secret,
+            secret=replace(self.secret, ca=_if_there(folder, CA_FILE)),
             admin=self.token.verifier,
         )
 
@@ -383,28 +397,33 @@ def new_cluster_id() -> bytes:
     return secrets.token_bytes(CLUSTER_ID_BYTES)
 
 
-def certificate_text(name: str) -> str:
-    """A new certificate with its key, for the peer of this name. Raises `ImportError` without the package `cryptography`.
-
-    It signs itself and never ends: `shardkv.raftlog.net.tls` says why that is enough."""
+def certificate_files(names: Iterable[str]) -> dict[str, str]:
+    """A new certificate authority, and a certificate for each of these peers. They never expire. Returns the texts of the
+    files `ca.crt`, `ca.key`, `NAME.crt` and `NAME.key`. Raises `ImportError` without the package `cryptography`."""
     from datetime import datetime
 
     from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-    key = ec.generate_private_key(ec.SECP256R1())
-    who = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-    certificate = (
-        x509.CertificateBuilder(who, who, key.public_key(), x509.random_serial_number())
-        .not_valid_before(datetime(2000, 1, 1))
-        .not_valid_after(datetime(9999, 12, 31))
-        .sign(key, hashes.SHA256())
-    )
-    private = key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    return (private + certificate.public_bytes(serialization.Encoding.PEM)).decode()
+    def named(name: str) -> x509.Name:
+        return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+
+    files = {}
+    issuer, ca_key = named(f"shardkv authority {secrets.token_hex(8)}"), ec.generate_private_key(ec.SECP256R1())
+    for name in ("ca", *names):
+        subject, key = (issuer, ca_key) if name == "ca" else (named(name), ec.generate_private_key(ec.SECP256R1()))
+        certificate = (
+            x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number())
+            .not_valid_before(datetime(1970, 1, 1))  # also on a machine whose clock was never set
+            .not_valid_after(datetime(9999, 12, 31))
+            .add_extension(x509.BasicConstraints(ca=key is ca_key, path_length=None), critical=True)
+            .sign(ca_key, hashes.SHA256())
+        )
+        files[f"{name}.crt"] = certificate.public_bytes(Encoding.PEM).decode()
+        files[f"{name}.key"] = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+    return files
 
 
 def peer_name(gid: int, peer: int) -> str:
@@ -457,9 +476,13 @@ def read_manifest(folder: Path) -> Manifest | None:
     return manifest
 
 
+def _if_there(folder: Path, name: str) -> Path | None:
+    return folder.resolve() / name if (folder / name).exists() else None
+
+
 def _read_token(path: Path) -> Token | None:
     try:
-        return Token.parse(path.read_text(encoding="ascii"))
+        return replace(Token.parse(path.read_text(encoding="ascii")), ca=_if_there(path.parent, CA_FILE))
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:

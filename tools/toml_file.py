@@ -99,6 +99,11 @@ class TomlTable:
             raise self.wrong(key, f"must be true or false, not {_shown(value)}")
         return value
 
+    def file(self, key: str) -> Path | None:
+        """A path, relative to this file. None if the key is missing. Links are not followed, because renewing a
+        certificate may change them."""
+        return self.path.parent.resolve() / self.text(key) if key in self else None
+
     def token(self, key: str) -> Token:
         """A token. An error does not show it."""
         try:

@@ -25,6 +25,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import sha256
+from pathlib import Path
 
 TOKEN_BYTES = 32
 NONCE_BYTES = 16
@@ -52,6 +53,8 @@ class Token:
     secret: bytes = field(repr=False)
     encrypt: bool | None = None
     """Whether to encrypt the connections that use this token. None: only those to other machines."""
+    ca: Path | None = None
+    """The file with the certificate authority, if encrypted connections must check it (see `tls`). It is not in the text."""
 
     @property
     def verifier(self) -> bytes:

@@ -53,6 +53,13 @@ class Denied(CallFailed):
         super().__init__(text, sent=False)
 
 
+class Untrusted(CallFailed):
+    """The caller does not accept the server's certificate, and sent nothing. The operator may replace it at any time."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, sent=False)
+
+
 class Request(Protocol):
     """A client's request at its server. Reply at most once, at any time, from the loop's thread; never blocks."""
 

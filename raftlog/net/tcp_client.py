@@ -22,7 +22,7 @@ from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.messages import Request as PeerRequest
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
-from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, Denied, StillOut, WrongServer
+from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, Denied, StillOut, Untrusted, WrongServer
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_ITEM_BYTES,
@@ -36,7 +36,7 @@ from shardkv.raftlog.net.frames import (
     encode_request,
 )
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, HandshakeRefused, Outbox, Troubles, dial
-from shardkv.raftlog.net.tls import Stream
+from shardkv.raftlog.net.tls import Stream, WrongCertificate
 
 BACKOFF_S = (0.02, 0.5)
 """The first and the longest pause before a peer is dialled again. The actual pause is random, at least half as long."""
@@ -185,6 +185,7 @@ BULK_BYTES = 64 << 10
 """While a longer frame arrives, the other calls have more time."""
 SLOWEST_BYTES_PER_S = 2 << 20
 """The more bytes are being sent, the more time a request has."""
+_REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: WrongServer, Answer.DENIED: Denied}
 
 
 class _Call:
@@ -328,19 +329,13 @@ class _Connection:
         if call is not None:
             call.end(body, None)
 
-    def close(self, why: str, answer: Answer | None = None) -> None:
-        """Fail all calls, because there is no connection. `answer` is the server's refusal, if it refused the
-        handshake."""
+    def close(self, why: str, failure: Callable[[str], CallFailed] | None = None) -> None:
+        """Fail all calls, because there is no connection. `failure` makes their error, if the handshake has failed."""
         self.closed = True
         calls, self.calls = self.calls, {}
         for number, call in calls.items():
             text = f"{self.address}: {why}"
-            if answer is Answer.WRONG_SERVER:
-                call.end(None, WrongServer(text))
-            elif answer is Answer.DENIED:
-                call.end(None, Denied(text))
-            else:
-                call.end(None, CallFailed(text, sent=number not in self.unsent))
+            call.end(None, failure(text) if failure else CallFailed(text, sent=number not in self.unsent))
         self.unsent.clear()
 
 
@@ -459,7 +454,8 @@ class TcpRpcClient:
 
     async def _serve(self, connection: _Connection) -> None:
         """Connect, then send and receive until the connection breaks."""
-        why, answer = "the client is closed", None
+        why = "the client is closed"
+        failure: Callable[[str], CallFailed] | None = None
         try:
             with connection.scope:
                 address = self._routes.get(connection.address, connection.address)
@@ -478,11 +474,13 @@ class TcpRpcClient:
                         await self._send(connection, stream)
                     nursery.cancel_scope.cancel()
         except HandshakeRefused as refused:
-            why, answer = f"refused: {refused}", refused.answer
+            why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer)
+        except WrongCertificate as error:
+            why, failure = str(error), Untrusted
         except (OSError, ValueError) as error:
             why = str(error) or type(error).__name__
         finally:
-            connection.close(why, answer)
+            connection.close(why, failure)
 
     async def _send(self, connection: _Connection, stream: Stream) -> None:
         while True:

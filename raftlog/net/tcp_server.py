@@ -523,6 +523,7 @@ class TcpServer:
             "cut": dict(counts.cut),
             "answered": counts.answered,
             "answered_s": round(counts.answered_s, 6),
+            "certificate": None if self._certificate is None else self._certificate.status(),
         }
 
     def check_tokens(self) -> None:

@@ -1,8 +1,11 @@
-"""Encryption between machines: TLS 1.3 without certificate authorities.
+"""Encryption between machines: TLS 1.3.
 
 Both sides of a connection prove a token (see `access`), and their proofs cover the hash of the server's certificate.
-An attacker in between has another certificate, so the proofs do not match. Therefore a server can make its own
-certificate, nobody checks who signed it or when it expires, and a client needs only its token.
+An attacker in between has another certificate, so the proofs do not match. Therefore a client needs only its token.
+
+A caller that knows the cluster's certificate authority (`Token.ca`) also checks who signed the certificate, and that it
+has not expired. Then somebody who has stolen a token's verifier cannot pose as a server. Host names are not checked,
+because peers can change their addresses.
 
 Connections within one machine are not encrypted, unless the token says so (`Token.encrypt`).
 """
@@ -12,18 +15,27 @@ from __future__ import annotations
 import math
 import re
 import ssl
-from contextlib import nullcontext
-from functools import cache
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
+from functools import cache, partial
 from hashlib import sha256
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import trio
+
+T = TypeVar("T")
 
 FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
 READ_BYTES = 64 << 10
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+
+
+class WrongCertificate(ConnectionError):
+    """The server's certificate has expired, or the caller's certificate authority has not signed it."""
 
 
 class TlsStream(trio.abc.AsyncResource):
@@ -54,6 +66,8 @@ class TlsStream(trio.abc.AsyncResource):
                 ready = True
             except ssl.SSLWantReadError:
                 pass
+            except ssl.SSLCertVerificationError as error:
+                raise WrongCertificate(f"its certificate is not accepted: {error.verify_message}") from error
             except ssl.SSLError as error:
                 raise ConnectionError(f"no TLS: {error.reason or error}") from error
             if reply := self._outgoing.read():
@@ -110,55 +124,148 @@ class TlsStream(trio.abc.AsyncResource):
 Stream = trio.SocketStream | TlsStream
 
 
-class Certificate:
-    """A server's certificate and key, from one PEM file. If the file changes, new connections use the new one. Raises
-    `OSError`, or `ValueError` if the file does not have both."""
+class _Reloading(Generic[T]):
+    """What `read` makes of some files. It is called again when one has changed. If that fails, the last result is used,
+    and `problem` says why. Only the first call raises `ValueError`."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._seen = self._state()
-        self._read()
+    def __init__(self, paths: Sequence[Path], read: Callable[[], T]) -> None:
+        self._paths = paths
+        self._read = read
+        self._seen: list[tuple[int, int, int]] | None = None
+        self.problem = ""
+        self._reload()
 
-    def _state(self) -> tuple[int, int]:
-        found = self._path.stat()
-        return found.st_mtime_ns, found.st_ino
-
-    def _read(self) -> None:
-        found = _CERTIFICATE.search(self._path.read_text(encoding="ascii"))
-        if found is None:
-            raise ValueError(f"{self._path} has no certificate")
-        context = _context(ssl.PROTOCOL_TLS_SERVER)
-        context.num_tickets = 0  # they would be written between our own bytes
+    def _reload(self) -> None:
         try:
-            context.load_cert_chain(self._path)
-        except ssl.SSLError as error:
-            raise ValueError(f"{self._path} has no key that fits its certificate: {error.reason or error}") from error
-        self._context = context
-        self._hash = sha256(ssl.PEM_cert_to_DER_cert(found[0])).digest()
+            state = [(found.st_ino, found.st_ctime_ns, found.st_size) for found in map(Path.stat, self._paths)]
+            if state != self._seen:
+                self._seen = state
+                self._value, self.problem = self._read(), ""
+        except OSError as error:
+            self._seen = None  # it may work the next time
+            raise ValueError(f"{error.filename or self._paths[0]}: {error.strerror}") from error
+
+    def current(self) -> T:
+        """The last good result."""
+        try:
+            self._reload()
+        except ValueError as error:
+            self.problem = str(error)
+        return self._value
+
+
+class _Served(NamedTuple):
+    context: ssl.SSLContext
+    hash: bytes
+    expires_s: int
+
+
+class Certificate:
+    """A server's certificate, from PEM files. Without `key`, the key is in the file `cert`. With `ca`, the certificate must
+    be one that callers with this authority accept. Raises `ValueError`.
+
+    If the files change, new connections use the new ones. If those cannot be used, the old certificate stays."""
+
+    def __init__(self, cert: Path, key: Path | None = None, ca: Path | None = None) -> None:
+        paths = [path for path in (cert, key, ca) if path is not None]
+        self._served = _Reloading(paths, partial(_read_served, cert, key, ca))
 
     def serve(self, raw: trio.SocketStream) -> TlsStream:
         """Encrypt a connection that somebody made to this server."""
+        served = self._served.current()
+        return TlsStream(raw, served.context, served.hash)
+
+    def status(self) -> dict[str, Any]:
+        """When the first certificate in the files expires, in unix seconds, and why newer files are not used."""
+        return {"expires_s": self._served.current().expires_s, "problem": self._served.problem}
+
+
+def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
+    chain = _certificates_in(cert)
+    context = _context(ssl.PROTOCOL_TLS_SERVER)
+    context.num_tickets = 0  # they would be written between our own bytes
+    try:
+        context.load_cert_chain(cert, key, password="")  # without a password, OpenSSL may ask for one at the terminal
+    except ssl.SSLError as error:
+        raise ValueError(f"{key or cert} has no key that fits the certificate, or the key needs a password") from error
+    if ca is not None:
         try:
-            if (state := self._state()) != self._seen:
-                self._read()
-                self._seen = state
-        except (OSError, ValueError):
-            pass  # it is being replaced; the last one is still good
-        return TlsStream(raw, self._context, self._hash)
+            _connect_in_memory(_read_authority(ca), context)
+        except ssl.SSLError as error:
+            why = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
+            raise ValueError(f"{cert} is not accepted by callers with {ca.name}: {why}") from error
+        chain += _certificates_in(ca)
+    return _Served(context, sha256(chain[0]).digest(), min(map(_expires_s, chain)))
+
+
+def _certificates_in(path: Path) -> list[bytes]:
+    """The certificates of a PEM file, in DER. There is at least one."""
+    with suppress(ValueError):
+        if found := [*map(ssl.PEM_cert_to_DER_cert, _CERTIFICATE.findall(path.read_text(encoding="latin-1")))]:
+            return found
+    raise ValueError(f"{path} has no certificate in the format PEM")
+
+
+def _expires_s(certificate: bytes) -> int:
+    """When a certificate expires, in unix seconds (RFC 5280, section 4.1). `ssl` tells this only after a handshake."""
+    try:
+        fields = _parts(_parts(_parts(certificate)[0])[0])
+        validity = fields[4 if len(fields[0]) == 3 and fields[0][:2] == b"\2\1" else 3]  # version 1 is left out
+        text = _parts(validity)[1].decode("ascii")
+        century = "" if len(text) == 15 else "20" if text < "50" else "19"
+        return int(datetime.strptime(century + text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
+    except (IndexError, ValueError) as error:
+        raise ValueError("a certificate does not say when it expires") from error
+
+
+def _parts(der: bytes) -> list[bytes]:
+    """The contents of DER values that follow each other."""
+    found, at = [], 0
+    while at < len(der):
+        size, at = der[at + 1], at + 2
+        if size >= 128:
+            size, at = int.from_bytes(der[at : at + size - 128], "big"), at + size - 128
+        found.append(der[at : at + size])
+        at += size
+    return found
+
+
+def _connect_in_memory(caller: ssl.SSLContext, server: ssl.SSLContext) -> None:
+    """Do a handshake. Raises `ssl.SSLError`."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    for side in 3 * (caller.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
 
 
 def _context(protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    return context
+
+
+def _read_authority(ca: Path | None) -> ssl.SSLContext:
+    context = _context(ssl.PROTOCOL_TLS_CLIENT)
+    if ca is None:
+        context.verify_mode = ssl.CERT_NONE  # the proofs of the token cover the certificate
+        return context
+    try:
+        context.load_verify_locations(cadata=b"".join(_certificates_in(ca)))
+    except ssl.SSLError as error:
+        raise ValueError(f"{ca} has a damaged certificate") from error
     return context
 
 
 @cache
-def _client_context() -> ssl.SSLContext:
-    context = _context(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the proofs of the token cover the certificate
-    return context
+def _authority(ca: Path | None) -> _Reloading[ssl.SSLContext]:
+    return _Reloading([] if ca is None else [ca], partial(_read_authority, ca))
+
+
+def caller_context(ca: Path | None) -> ssl.SSLContext:
+    """For callers that accept only certificates of the authorities in this file, or with None any certificate. Raises
+    `ValueError` if the file cannot be used."""
+    return _authority(ca).current()
 
 
 def is_near(stream: trio.SocketStream) -> bool:
@@ -169,11 +276,13 @@ def is_near(stream: trio.SocketStream) -> bool:
     return address.is_loopback
 
 
-async def encrypted(raw: trio.SocketStream, encrypt: bool | None) -> Stream:
-    """Encrypt a connection that this process made, if `encrypt` says so (see `Token.encrypt`). Raises
-    `ConnectionError`."""
+async def encrypted(raw: trio.SocketStream, encrypt: bool | None, ca: Path | None = None) -> Stream:
+    """Encrypt a connection that this process made, if `encrypt` says so (see `Token`). Raises `OSError`."""
     if encrypt is False or (encrypt is None and is_near(raw)):
         return raw
-    stream = TlsStream(raw, _client_context())
+    try:
+        stream = TlsStream(raw, caller_context(ca))
+    except ValueError as error:
+        raise WrongCertificate(str(error)) from error
     await stream.shake_hands()
     return stream

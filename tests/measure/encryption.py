@@ -29,7 +29,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.server import Gate
 from shardkv.tools.cluster import Layout, LocalCluster
-from shardkv.tools.settings import certificate_text, new_token, write_manifest
+from shardkv.tools.settings import certificate_files, new_token, write_manifest
 
 LAYOUT = Layout(ctrl_peers=1, groups=1)
 ROUNDS = 10
@@ -73,8 +73,8 @@ async def measure(folder: Path, rounds: int) -> None:
                 manifest = LAYOUT.local_manifest()
                 manifest = replace(manifest, secret=new_token(encrypt), token=new_token(encrypt))
                 cluster.folder.mkdir()
-                for name in manifest.names():
-                    (cluster.folder / f"{name}.pem").write_text(certificate_text(name))
+                for name, text in certificate_files(manifest.names()).items():
+                    (cluster.folder / name).write_text(text)
                 write_manifest(cluster.folder, manifest)
                 await cluster.up(LAYOUT)
                 assert manifest.token is not None

@@ -39,6 +39,7 @@ STATUS: dict[str, Any] = {
         "answered": 8,
         "answered_s": 0.5,
         "cut": {"unread": 1},
+        "certificate": {"expires_s": 2_000_000_001, "problem": ""},
     },
 }
 
@@ -53,6 +54,7 @@ def test_a_monitor_can_read_every_figure() -> None:
     assert found["shardkv_keys",] == 15 and found["shardkv_shards", "serving"] == 2
     assert found["shardkv_peer_info", "server-1-0", "00ff", "1", "0"] == 1
     assert found["shardkv_cut_connections_total", "unread"] == 1
+    assert found["shardkv_certificate_expiry_seconds",] == 2_000_000_001
 
 
 def test_who_cannot_do_its_part_says_why() -> None:

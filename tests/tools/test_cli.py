@@ -208,14 +208,15 @@ def test_init_makes_certificates_for_addresses_that_others_reach(
     words = [word.replace("127.0.0.1", "10.0.0.1") for word in INIT]
     assert call("init", "--out", tmp_path / "a", *words).exit_code == 0
     settings = read_settings(tmp_path / "a" / "server-1-0.toml")
-    assert settings.certificate is not None and Certificate(settings.certificate) and settings.secret.encrypt is None
-    assert not settings.certificate.stat().st_mode & 0o077
+    assert settings.cert and settings.key and settings.secret.ca and settings.secret.encrypt is None
+    assert Certificate(settings.cert, settings.key, settings.secret.ca).status()["expires_s"] > 1 << 37
+    assert not any(key.stat().st_mode & 0o077 for key in (settings.key, tmp_path / "a" / "ca.key"))
     monkeypatch.setitem(sys.modules, "cryptography", None)  # as if it were not installed
     refused = call("init", "--out", tmp_path / "b", *words)
     assert refused.exit_code == 2 and "shardkv[tls]" in refused.stderr and not (tmp_path / "b").exists()
     assert call("init", "--out", tmp_path / "b", "--insecure", *words).exit_code == 0
     settings = read_settings(tmp_path / "b" / "server-1-0.toml")
-    assert settings.certificate is None and settings.secret.encrypt is False
+    assert settings.cert is None and settings.secret.encrypt is False
     assert (tmp_path / "b" / "admin.token").read_text().startswith("insecure:")
     assert "nothing is encrypted" in serve(tmp_path / "b" / "server-1-0.toml").stdout
 

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import ssl
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from operator import eq
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
 
+import shardkv
 from shardkv.tools.cli.main import cli
 from shardkv.tools.processes import child_environment, free_ports, serve_command
+from shardkv.tools.settings import certificate_files
+from tests.raftlog.net.worlds import signed
 
 pytestmark = pytest.mark.process
 
@@ -53,6 +61,46 @@ def test_a_cluster_with_tls_makes_tokens_for_tls_and_takes_nothing_less(tmp_path
         with pytest.raises((ssl.SSLError, ConnectionResetError)):
             tls_version(port, ssl.TLSVersion.TLSv1_2)
         assert tls_version(port, ssl.TLSVersion.TLSv1_3) == "TLSv1.3"
+
+
+def test_status_warns_before_a_certificate_expires_and_callers_check_the_authority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def status_once(key: str, wanted: Callable[[Any], bool]) -> str:
+        """What people see, once the peer says this about its certificate."""
+        for _ in range(1000):
+            row = json.loads(command("status", "--json", "--dir", tmp_path).stdout.splitlines()[0])
+            text = " ".join(command("status", "--dir", tmp_path).stdout.split())
+            if "port" in row and wanted(row["port"]["certificate"][key]) and "server-0-0 running" in text:
+                return text
+        raise AssertionError(row)
+
+    monkeypatch.delenv("SHARDKV_TOKEN", raising=False)
+    with controller(tmp_path, "--tls") as port:
+        assert command("token", "list", "--dir", tmp_path, "--deadline", "60").exit_code == 0
+        for days in (31, 29):
+            expires = datetime.now(UTC) + timedelta(days=days)
+            signed(tmp_path, "server-0-0", expires)
+            text = status_once("expires_s", partial(eq, int(expires.timestamp())))
+            assert (f"expires on {expires:%Y-%m-%d %H:%M} UTC" in text) is (days < 30)
+        (tmp_path / "server-0-0.key").write_text("half a file")
+        assert "it still uses its old certificate" in status_once("problem", bool)
+
+        other = tmp_path / "other.crt"
+        other.write_text(certificate_files([])["ca.crt"])
+        token = (tmp_path / "admin.token").read_text()
+        kv = shardkv.connect_sync(f"127.0.0.1:{port}", token=token, ca=other, deadline_s=1.5)
+        with kv, pytest.raises(shardkv.Unavailable, match="certificate is not accepted"):
+            kv.get("key")
+        with pytest.raises(ValueError, match="has no certificate"):
+            shardkv.connect_sync(tmp_path, ca=tmp_path / "admin.token")
+        other.replace(tmp_path / "ca.crt")
+        assert "certificate is not accepted" in command("status", "--dir", tmp_path).stderr
+        monkeypatch.setenv("SHARDKV_CA", str(tmp_path / "ca.crt"))
+        get = command("get", "key", "--deadline", "1.5", "--connect", f"127.0.0.1:{port}", token=token)
+        assert "certificate is not accepted" in get.stderr
+    refused = subprocess.run(serve_command(tmp_path / "server-0-0.toml"), capture_output=True, text=True, timeout=60)
+    assert refused.returncode == 2 and "no key that fits" in refused.stderr and refused.stderr.count("\n") == 1
 
 
 def test_an_insecure_cluster_makes_insecure_tokens(tmp_path: Path) -> None:

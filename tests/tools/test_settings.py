@@ -52,6 +52,21 @@ def test_data_is_relative_to_the_file(file: Path, settings: PeerSettings, tmp_pa
     assert read_settings(moved / file.name).directory == (moved / "server-1-0").resolve()
 
 
+def test_the_files_for_tls_are_kept_and_their_older_name_is_read(settings: PeerSettings, tmp_path: Path) -> None:
+    folder, path = tmp_path.resolve(), tmp_path / "peer.toml"
+    (folder / "link.crt").symlink_to("this-year.crt")
+    plain = settings_text(settings, folder)
+    tls = replace(settings, cert=folder / "link.crt", key=folder / "a.key")
+    tls = replace(tls, secret=replace(settings.secret, ca=Path("/etc/ca.crt")))
+    path.write_text(settings_text(tls, folder))
+    assert read_settings(path) == tls
+    path.write_text(f'certificate = "both.pem"\n{plain}')
+    assert read_settings(path) == replace(settings, cert=folder / "both.pem")
+    path.write_text(f'ca = "ca.crt"\n{plain}')
+    with pytest.raises(SettingsError, match="cert: is missing"):
+        read_settings(path)
+
+
 def test_another_place_to_listen_is_kept(settings: PeerSettings, tmp_path: Path) -> None:
     other = replace(settings, listen=("127.0.0.2", 9))
     path = tmp_path / "peer.toml"

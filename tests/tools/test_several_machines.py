@@ -28,7 +28,7 @@ from shardkv.tools.replacement import replace_peer
 from shardkv.tools.settings import (
     GroupSpec,
     Manifest,
-    certificate_text,
+    certificate_files,
     new_cluster_id,
     new_token,
     operators_token,
@@ -56,8 +56,8 @@ class Machines:
             secret=new_token(True),
             token=replace(operators_token(), encrypt=True),
         )
-        for name in PEERS:
-            (folder / f"{name}.pem").write_text(certificate_text(name))
+        for name, text in certificate_files(PEERS).items():
+            (folder / name).write_text(text)
         self.addresses = dict(zip(PEERS, addresses, strict=True))
         self.folders = {name: folder / f"machine-{name}" for name in PEERS}
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -67,8 +67,8 @@ class Machines:
             own.mkdir()
             settings = folder / f"{name}.toml"
             settings.write_text(f'metrics = "{self.monitored[name]}"\n{settings.read_text()}')
-            for file in (f"{name}.toml", f"{name}.pem"):
-                (folder / file).rename(own / file)
+            for file in (f"{name}.toml", f"{name}.crt", f"{name}.key", "ca.crt"):
+                shutil.copy(folder / file, own)
 
     def serve(self, name: str, *words: str) -> subprocess.Popen[bytes]:
         """Start a peer."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -26,6 +27,9 @@ from shardkv.tools.cli.common import (
     tell,
     told_to_end,
 )
+
+WARN_DAYS = 30
+"""So long before a certificate expires, `status` says so."""
 
 
 def _cluster(folder: Path) -> Any:
@@ -201,13 +205,13 @@ def down(folder: Path, as_json: bool) -> None:
 def status(connect: str | None, folder: Path, as_json: bool) -> None:
     """Show the state of every peer and who leads each group.
 
-    Exit code 1 if a group cannot serve, or if a peer is dead or silent.
+    Exit code 1 if a group cannot serve, or if a peer is dead or silent. It warns 30 days before a certificate expires.
 
     \b
     Example: shardkv status
-    --json: one object per peer: name gid peer address state pid, and of one that answers role term leader commit applied
-    flushed last base log_from snapshots state_hash boot requests_sent log_bytes pending_bytes shards map_used_bytes no_space
-    health diverged agreed recover_to needs_snapshot repaired scrub.
+    --json: one object per peer: name gid peer address state pid denied, and of one that answers role term leader commit
+    applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes pending_bytes shards map_used_bytes
+    no_space health diverged agreed recover_to needs_snapshot repaired scrub port.
     """
     from shardkv.tools.peer_calls import cluster_status, group_leaders
 
@@ -229,14 +233,29 @@ def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterat
         applied = row["applied"][1] if "applied" in row else ""
         role, term = row.get("role", ""), row.get("term", "")
         yield f"{row['name']:<13} {row['state']:<8} {role:<13} {term:>5} {applied:>10}  {row['address']}"
-        if row.get("health", "ok") != "ok":
-            yield from wrap(row["health"], 78, initial_indent="    ", subsequent_indent="    ")
+        for warning in _warnings(row):
+            yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
     yield ""
     for gid, leader in leaders.items():
         group = [row for row in rows if row["gid"] == gid]
         up = f"{sum(row['state'] == 'running' for row in group)} of {len(group)} peers answer"
         name = f"group {gid}" if gid else "controllers"
         yield f"{name}: {up}, {leader} leads" if leader else f"{name}: CANNOT SERVE, {up}"
+
+
+def _warnings(row: dict[str, Any]) -> Iterator[str]:
+    """What is wrong with a peer, or will be soon."""
+    if row.get("health", "ok") != "ok":
+        yield row["health"]
+    if row.get("denied"):
+        yield row["denied"]
+    if certificate := row.get("port", {}).get("certificate"):
+        left_s = certificate["expires_s"] - time.time()
+        if left_s < WARN_DAYS * 86400:
+            when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate["expires_s"]))
+            yield f"its certificate or its authority's {'expires' if left_s > 0 else 'expired'} on {when}: replace the files"
+        if certificate["problem"]:
+            yield f"it still uses its old certificate: {certificate['problem']}"
 
 
 @click.group(cls=Group)

@@ -45,8 +45,8 @@ def init(
     `shardkv serve FILE`. When all peers run, `shardkv ctrl join 1` adds group 1 to the configuration. Commands work on
     every machine that has a copy of cluster.toml and admin.token; --dir names their directory.
 
-    Traffic between machines is encrypted. For that, each peer also gets a certificate, which needs one more package: pip
-    install "shardkv[tls]".
+    Traffic between machines is encrypted. For that, each peer also needs NAME.crt, NAME.key and ca.crt. To make them,
+    this command needs one more package: pip install "shardkv[tls]".
 
     \b
     Example:
@@ -96,7 +96,7 @@ def init(
         if (folder / FILE).exists():
             fail(f"{folder / FILE} exists already: a cluster is made once; use another --out", USAGE)
         for name, text in certificates.items():
-            write_durably(folder / f"{name}.pem", text, secret=True)
+            write_durably(folder / name, text, secret=True)
         for gid in manifest.groups:
             manifest.write_settings(folder, gid)
         write_manifest(folder, manifest)
@@ -108,10 +108,10 @@ def init(
 
 
 def _certificates(names: list[str]) -> dict[str, str]:
-    from shardkv.tools.settings import certificate_text
+    from shardkv.tools.settings import certificate_files
 
     try:
-        return {name: certificate_text(name) for name in names}
+        return certificate_files(names)
     except ImportError:
         fail('to encrypt what other machines can read, first: pip install "shardkv[tls]" (or --insecure)', USAGE)
 

@@ -5,26 +5,25 @@ from __future__ import annotations
 import os
 import ssl
 from contextlib import AsyncExitStack
-from datetime import datetime
+from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 import trio
 import trio.testing
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives import serialization
 
 from shardkv.raftlog.net import tcp_server
 from shardkv.raftlog.net.access import Access, Role, Token
-from shardkv.raftlog.net.base import CallFailed
+from shardkv.raftlog.net.base import CallFailed, Untrusted
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypted
-from shardkv.tools.settings import certificate_text
-from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate
+from shardkv.tools.settings import certificate_files
+from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate, certificate_text, signed
 
 VALUE = b"a value that nobody else may read " * 40_000
 
@@ -170,35 +169,78 @@ async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> N
             nursery.cancel_scope.cancel()
 
 
-def ended_certificate() -> str:
-    """One that somebody else made, and that has ended."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    who = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "a server")])
-    made = x509.CertificateBuilder(who, who, key.public_key(), x509.random_serial_number())
-    made = made.not_valid_before(datetime(2001, 1, 1)).not_valid_after(datetime(2002, 1, 1))
-    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-    private = key.private_bytes(pem, form, serialization.NoEncryption())
-    return (private + made.sign(key, hashes.SHA256()).public_bytes(pem)).decode()
+def authority(folder: Path) -> tuple[Path, Path, Path]:
+    """Write the files of `shardkv init` for one server. Returns its certificate, its key, and the authority."""
+    folder.mkdir(exist_ok=True)
+    for name, text in certificate_files(["server"]).items():
+        (folder / name).write_text(text)
+    return folder / "server.crt", folder / "server.key", folder / "ca.crt"
 
 
-async def test_a_new_certificate_is_taken_without_a_restart(tmp_path: Path) -> None:
-    """Also one that has ended: only the token counts."""
-    file = tmp_path / "server.pem"
-    file.write_text(certificate_text("old"))
-    own = Certificate(file)
+async def shown(address: tuple[str, int], ca: Path | None = None) -> bytes:
+    """Connect. Returns the hash of the server's certificate."""
+    stream, _ = await dial(address, Hello(Kind.CLIENT, CLUSTER, GID), replace(SECRET, ca=ca))
+    await stream.aclose()
+    assert isinstance(stream, TlsStream)
+    return stream.certificate
+
+
+async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not(tmp_path: Path) -> None:
+    cert, key, ca = authority(tmp_path)
+    own = Certificate(cert, key, ca)
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            address = "{}:{}".format(*await nursery.start(server(own).serve, ("127.0.0.1", 0)))
-            for text in (None, certificate_text("new"), ended_certificate(), "half a file"):
-                if text is not None:
-                    (tmp_path / "beside").write_text(text)
-                    (tmp_path / "beside").replace(file)
-                async with TcpRpcClient(CLUSTER, token=SECRET) as rpc:
-                    assert await rpc.call(address, 1, [7], gid=GID) == [7]
+            address = await nursery.start(server(own).serve, ("127.0.0.1", 0))
+            first = await shown(address, ca)
+            signed(tmp_path, "server", datetime(2100, 1, 1))
+            second = await shown(address, ca)
+            assert second != first and own.status() == {"expires_s": 4_102_444_800, "problem": ""}
+            for spoil, problem in (
+                (lambda: signed(tmp_path, "server", datetime(2002, 1, 1)), "certificate has expired"),
+                (lambda: key.write_text(certificate_text("another")), "no key that fits"),
+                (lambda: cert.write_text("half a file"), "has no certificate"),
+                (cert.unlink, "No such file"),
+            ):
+                spoil()
+                assert await shown(address, ca) == second and problem in own.status()["problem"]
+                with pytest.raises(ValueError, match=problem):
+                    Certificate(cert, key, ca)
+            signed(tmp_path, "server", datetime(2100, 1, 1))
+            assert await shown(address, ca) != second and not own.status()["problem"]
             nursery.cancel_scope.cancel()
-    with pytest.raises(ValueError, match="has no certificate"):
-        Certificate(file)
-    key, begin, _ = certificate_text("one").partition("-----BEGIN CERTIFICATE")
-    file.write_text(key + begin + certificate_text("another").partition(begin)[2])
-    with pytest.raises(ValueError, match="no key that fits"):
-        Certificate(file)
+
+
+async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_token(tmp_path: Path) -> None:
+    """For example somebody who has a copy of the controllers' disk. Without an authority, only the token counts."""
+    cert, key, ca = authority(tmp_path / "ours")
+    signed(tmp_path / "ours", "server", datetime(2002, 1, 1))
+    their_cert, their_key, their_ca = authority(tmp_path / "theirs")
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            for own, why in ((Certificate(cert, key), "expired"), (Certificate(their_cert, their_key), "issuer")):
+                address = await nursery.start(server(own).serve, ("127.0.0.1", 0))
+                assert await shown(address)
+                async with TcpRpcClient(CLUSTER, token=replace(SECRET, ca=ca)) as rpc:
+                    with pytest.raises(Untrusted, match=f"its certificate is not accepted: .*{why}"):
+                        await rpc.call("{}:{}".format(*address), 1, [7], gid=GID)
+            ca.write_text(ca.read_text() + their_ca.read_text())  # this is how an authority is replaced
+            assert await shown(address, ca)
+            with pytest.raises(OSError, match="No such file"):
+                await shown(address, tmp_path / "missing")
+            nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("year", [1999, 2001, 2049, 2050, 9999])
+def test_the_date_of_expiry_is_read_in_both_of_its_forms(tmp_path: Path, year: int) -> None:
+    cert, key, _ = authority(tmp_path)
+    expires = datetime(year, 3, 4, 5, 6, 7, tzinfo=UTC)
+    signed(tmp_path, "server", expires)
+    assert Certificate(cert, key).status()["expires_s"] == expires.timestamp()
+
+
+def test_a_key_with_a_password_is_refused_without_a_question(tmp_path: Path) -> None:
+    cert, key, _ = authority(tmp_path)
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"word")
+    key.write_bytes(serialization.load_pem_private_key(key.read_bytes(), None).private_bytes(*form))
+    with pytest.raises(ValueError, match="needs a password"):
+        Certificate(cert, key)

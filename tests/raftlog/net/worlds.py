@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from datetime import datetime
 from functools import cache
 from pathlib import Path
 from random import Random
@@ -12,6 +13,9 @@ from tempfile import NamedTemporaryFile
 from typing import Any, Protocol
 
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.net.access import Access, Role, Token
@@ -22,13 +26,32 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.net.virtual_time import run_virtual
-from shardkv.tools.settings import certificate_text
+from shardkv.tools.settings import certificate_files
 
 CLUSTER = b"contract-cluster"
 GID = 3
 INCARNATION = 77
 LIMIT_S = 20.0
 SECRET = Token(b"the secret of the tests' cluster", encrypt=True)
+
+
+def certificate_text(name: str) -> str:
+    """A new certificate and its key, for one file."""
+    files = certificate_files([name])
+    return files[f"{name}.key"] + files[f"{name}.crt"]
+
+
+def signed(folder: Path, name: str, expires: datetime) -> None:
+    """Write NAME.crt and NAME.key, as the authority in this folder would. The key is RSA, as is usual elsewhere."""
+    key, pem = rsa.generate_private_key(65537, 2048), serialization.Encoding.PEM
+    ca_key = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
+    assert isinstance(ca_key, ec.EllipticCurvePrivateKey)
+    issuer = x509.load_pem_x509_certificate((folder / "ca.crt").read_bytes()).subject
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    made = x509.CertificateBuilder(issuer, subject, key.public_key(), 513, datetime(1990, 1, 1), expires)
+    (folder / f"{name}.crt").write_bytes(made.sign(ca_key, hashes.SHA256()).public_bytes(pem))
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (folder / f"{name}.key").write_bytes(private)
 
 
 @cache

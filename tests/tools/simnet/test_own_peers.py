@@ -21,13 +21,15 @@ from shardkv.kv_machine import KvMachine
 from shardkv.peer_disk import PeerDisk
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_state, state_tables
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.settings import certificate_text, operators_token
+from shardkv.tools.settings import operators_token
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.simnet import Host, LinkConditions, World
+from tests.raftlog.net.worlds import certificate_text
 
 CLUSTER = bytes(range(16))
 PORT = 7000
@@ -63,7 +65,7 @@ async def no_watch(*args: Any, **options: Any) -> None:
     await trio.sleep_forever()
 
 
-def start_peers(world: World, gid: int, count: int, disks: Disks, certificate: Path) -> list[Host]:
+def start_peers(world: World, gid: int, count: int, disks: Disks, certificate: Certificate) -> list[Host]:
     """A group of peers, each on a host of its own."""
     names = {peer: f"server-{gid}-{peer}" for peer in range(count)}
     hosts = []
@@ -98,8 +100,8 @@ def peers(world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list
     monkeypatch.setattr(peer_host, "ThreadWriter", partial(MemoryWriter, world))
     monkeypatch.setattr(peer_host, "make_ballast", lambda directory: True)
     monkeypatch.setattr(peer_host, "watch_disk", no_watch)
-    certificate = tmp_path / "certificate.pem"
-    certificate.write_text(certificate_text("server"))
+    (tmp_path / "server.pem").write_text(certificate_text("server"))
+    certificate = Certificate(tmp_path / "server.pem")
     start_peers(world, 0, 3, disks, certificate)
     return start_peers(world, 1, 3, disks, certificate)
 
