@@ -34,7 +34,7 @@ from shardkv.background import Background, loop
 from shardkv.client_session import RETRY_S, ClientSession, Write, result_of
 from shardkv.client_watch import Change, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.group_caller import ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.group_caller import ATTEMPT_S, GroupCaller, after_a_lost_reply, next_attempt_s
 from shardkv.lock import Lock, SyncLock
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
@@ -328,6 +328,10 @@ class Client:
                         return write.finish(reply)
             uncertain = write is not None and write.uncertain
             raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
+        except Refused as refused:
+            if write is not None and write.uncertain:
+                raise after_a_lost_reply(refused) from refused
+            raise
         finally:
             if write is not None:
                 write.end()

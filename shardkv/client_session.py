@@ -153,9 +153,13 @@ class Write:
         the write could take effect twice."""
         # If the deadline ends this call, the write may still be on its way.
         before, self.uncertain = self.uncertain, True
-        attempt: Attempt = await group.attempt(
-            Method.WRITE, [*self.header, self._data], self.attempt_s, repeatable=self.session is not None
-        )
+        try:
+            attempt: Attempt = await group.attempt(
+                Method.WRITE, [*self.header, self._data], self.attempt_s, repeatable=self.session is not None
+            )
+        except Refused:
+            self.uncertain = before
+            raise
         self.attempt_s = next_attempt_s(self.attempt_s, attempt)
         self.uncertain = before or attempt.uncertain
         if attempt.reply is None:

@@ -58,6 +58,7 @@ class Attempt:
     * `uncertain`: the request may have taken effect, or may still do so.
     * `timed_out`: the time was used up.
     * `unreachable`: there was no connection, or it was lost.
+    * `denied`: the peer did not accept the token.
     """
 
     reply: list[Any] | None
@@ -65,11 +66,17 @@ class Attempt:
     why: str
     timed_out: bool = False
     unreachable: bool = False
+    denied: bool = False
 
 
 def next_attempt_s(attempt_s: float, attempt: Attempt) -> float:
     """How long the attempt after this one may take."""
     return min(2 * attempt_s, ATTEMPT_MAX_S) if attempt.timed_out else attempt_s
+
+
+def after_a_lost_reply(refused: Refused) -> Maybe:
+    """The error of a write that is refused now, for example because its token was removed."""
+    return Maybe(f"an earlier attempt may have taken effect; this one was refused: {refused}")
 
 
 def reply_array(body: Any) -> list[Any]:
@@ -154,6 +161,8 @@ class GroupCaller:
         Only a `repeatable` request may be sent more than once during the attempt, and then also to other peers.
         `late_s` says when to repeat a request that may take any time and costs nothing to repeat, for example a
         change of the configuration.
+
+        Raises `Refused` if no peer accepts the token. This attempt has no effect then, but an earlier one may have.
         """
         trip = self._trips.get(method)
         if trip is None:
@@ -177,6 +186,8 @@ class GroupCaller:
                 self._repeats = min(self._repeats + 1, REPEATS_MAX)
         if attempt.reply is None:
             self.why = attempt.why
+            if attempt.denied and not attempt.uncertain and len(self.denied) >= len(self.addresses):
+                raise Refused(attempt.why)
         return attempt
 
     async def _repeating(self, request: _Request, server: str, began: float) -> Attempt:
@@ -204,13 +215,13 @@ class GroupCaller:
         except CallFailed as failed:
             if isinstance(failed, WrongServer):
                 self.wrong_servers[server] = str(failed)
-            if isinstance(failed, Denied):
+            if denied := isinstance(failed, Denied):
                 self.denied[server] = str(failed)
-                if len(self.denied) >= len(self.addresses):
-                    raise Refused(str(failed)) from failed
             self._next_after(server)
             timed_out = trio.current_time() >= request.until - 1e-6
-            return Attempt(None, failed.sent, str(failed), timed_out=timed_out, unreachable=not timed_out)
+            return Attempt(
+                None, failed.sent, str(failed), timed_out=timed_out, unreachable=not timed_out, denied=denied
+            )
         except CodecError as error:
             self._next_after(server)
             return Attempt(None, True, f"{server} replied in another format: {error}")
@@ -280,7 +291,12 @@ class GroupCaller:
             while True:
                 # If the deadline ends this attempt, the request may still be on its way.
                 before, uncertain = uncertain, True
-                attempt = await self.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
+                try:
+                    attempt = await self.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
+                except Refused as refused:
+                    if effect and before:
+                        raise after_a_lost_reply(refused) from refused
+                    raise
                 if attempt.reply is not None:
                     return attempt.reply
                 uncertain = before or attempt.uncertain
@@ -357,6 +373,9 @@ class _RepeatedRequest:
                 if attempt.unreachable:
                     self._gone.add(answered)
                     if self._gone >= set(caller.addresses):  # more requests would only delay the end of this attempt
+                        if attempt.denied and self._out:  # wait, to know for sure that none has taken effect
+                            due = float("inf")
+                            continue
                         return replace(attempt, uncertain=maybe or self._out > 0)
                 sent = self._sent.get(caller.likely_leader, float("-inf"))
                 if not attempt.timed_out and trio.current_time() - sent > request.late_s:

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from random import Random
 
 import pytest
 import trio
 
 from shardkv.client import Client, make_group_client
-from shardkv.errors import Maybe, Unavailable
+from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RoundTrip
 from shardkv.kv_machine import KvMachine
 from shardkv.protocol import Code, Method
+from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.sim import NetConditions
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
 
@@ -235,3 +239,43 @@ def test_a_caller_with_little_patience_does_not_ask_a_dead_peer_for_ever() -> No
         raise AssertionError("the other two peers lead, but nobody asks them")
 
     simulate(body)
+
+
+TOKEN = Token(bytes(32))
+
+
+@pytest.mark.parametrize("by_client", [True, False])
+async def test_a_write_whose_token_is_removed_on_its_way_may_have_happened(by_client: bool) -> None:
+    """It raised `Refused`, which means that nothing was written."""
+    access = Access({})
+    access.grant({TOKEN.verifier: Role.WRITE})
+
+    def take(requests: Sequence[Request]) -> None:
+        access.grant({})
+        server.check_tokens()
+
+    server = TcpServer(bytes(16), 0, 0, take, access=access)
+    async with trio.open_nursery() as nursery, TcpRpcClient(token=TOKEN) as rpc:
+        address = "{}:{}".format(*await nursery.start(server.serve, ("127.0.0.1", 0)))
+        client, caller = make_group_client(rpc, [address], Random(1)), GroupCaller(rpc, 0, [address], rng=Random(1))
+        for error in (Maybe, Refused):  # the second write reaches nobody
+            with pytest.raises(error, match="does not know the token"):
+                await (client.put("k", b"v") if by_client else caller.call(1, [], deadline_s=30, effect=True))
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_refusal_of_the_token_that_comes_late_is_no_group_of_exceptions() -> None:
+    """That is so on a slow network. Nobody caught the group, and it could end a peer."""
+    server = TcpServer(bytes(16), 0, 0, lambda requests: None, access=Access({}))
+
+    async def late(stream: trio.SocketStream) -> None:
+        await trio.sleep(1.5 * FIRST_LATE_S)
+        await server._connection(stream)
+
+    async with trio.open_nursery() as nursery, TcpRpcClient(token=TOKEN) as rpc:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        nursery.start_soon(trio.serve_listeners, late, listeners)
+        caller = GroupCaller(rpc, 0, ["{}:{}".format(*listeners[0].socket.getsockname())], rng=Random(1))
+        with pytest.raises(Refused, match="does not know the token"):
+            await caller.attempt(1, [], 30, repeatable=True)
+        nursery.cancel_scope.cancel()
