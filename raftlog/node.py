@@ -149,7 +149,6 @@ class NodeStatus:
     snapshots: int
     """How many snapshots the peer has installed since its start."""
     membership: Membership
-    state_hash: bytes
     log_bytes: int
     pending_bytes: int
     boot: int
@@ -433,7 +432,6 @@ class Node:
             log_from=min(state.first_stored, state.log.base.index + 1),
             snapshots=state.marks.get("snapshot installed", 0) + state.marks.get("snapshot installed, suffix kept", 0),
             membership=state.membership,
-            state_hash=self.rsm.state_hash(),
             log_bytes=state.log.bytes,
             pending_bytes=self.rsm.overlay.size_bytes,
             boot=state.boot,

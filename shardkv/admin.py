@@ -184,6 +184,12 @@ class Admin:
 
     def status(self) -> dict[str, Any]:
         """How the peer is now."""
+        rsm = self._host.rsm
+        shards = [list(row) for row in self._host.machine.shard_table(rsm.view)]
+        return {**self.brief_status(), "state_hash": rsm.state_hash().hex(), "shards": shards}
+
+    def brief_status(self) -> dict[str, Any]:
+        """The same without `state_hash` and `shards`, which take time for each shard."""
         host = self._host
         status = host.node.status()
         return {
@@ -200,13 +206,11 @@ class Admin:
             "base": list(status.base),
             "log_from": status.log_from,
             "snapshots": status.snapshots,
-            "state_hash": status.state_hash.hex(),
             "log_bytes": status.log_bytes,
             "pending_bytes": status.pending_bytes,
             "requests_sent": host.transport.requests_sent + self._rpc.requests_sent,
             "messages_sent": host.transport.messages_sent + self._rpc.requests_sent,
             "commits": host.log_engine.last_txnid() + host.state_engine.last_txnid(),
-            "shards": [list(row) for row in host.machine.shard_table(host.rsm.view)],
             "map_used_bytes": host.state_engine.info().used_bytes,
             "commit_s": host.log.commit_s,
             "port": host.tcp.status(),

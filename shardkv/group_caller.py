@@ -24,7 +24,7 @@ import trio
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import CodecError, array, loads
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, WrongServer
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, WrongServer
 
 ATTEMPT_S = 1.0
 """How long the first attempt may take."""
@@ -212,6 +212,8 @@ class GroupCaller:
             self.denied.pop(server, None)
         except StillOut:
             raise
+        except TooLong as failed:
+            return Attempt([int(Code.REFUSED), str(failed)], False, "")
         except CallFailed as failed:
             if isinstance(failed, WrongServer):
                 self.wrong_servers[server] = str(failed)

@@ -50,6 +50,7 @@ from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, f
 from shardkv.raftlog.types import ZERO, InitialState, LogId, Member, Membership
 from shardkv.router import REPORT
 from shardkv.server import Extra, Gate, GroupServer
+from shardkv.shards import ShardRecord
 from shardkv.store.engine import CannotOpen, CorruptRecord, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
@@ -366,7 +367,7 @@ class PeerHost:
             if access is not None:
                 nursery.start_soon(watch_tokens(spec, rpc, access, server).run)
             if spec.metrics is not None:
-                await nursery.start(MetricsServer(admin.recent_status).serve, spec.metrics)
+                await nursery.start(MetricsServer(admin.brief_status, self._records).serve, spec.metrics)
             self.log.before_commit = server.flush
             address = await nursery.start(server.serve, spec.listen)
             await self._serve_redis(nursery, rpc, access)
@@ -387,6 +388,9 @@ class PeerHost:
             nursery.start_soon(self._stop_when, stop, nursery.cancel_scope)
             nursery.start_soon(self._stop_when, self.shrink, nursery.cancel_scope)
             await self.node.run()
+
+    def _records(self, shards: slice) -> list[ShardRecord]:
+        return self.machine.records(self.rsm.view, shards)
 
     def _port(self, requests: RequestSink, about_peer: RequestSink, access: Access | None) -> TcpServer:
         node, spec = self.node, self.spec
@@ -411,7 +415,7 @@ class PeerHost:
             from shardkv.redis_server import RedisServer, clients_of  # few peers need it
 
             redis = RedisServer(
-                clients_of(rpc, self.spec.controllers, self.rng),
+                partial(clients_of, rpc, self.spec.controllers, self.rng),
                 wall_ms,
                 node=(self.spec.gid, self.node.at_once(self.server.on_requests, alone=True)),
                 access=access,

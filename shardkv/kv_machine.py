@@ -425,6 +425,10 @@ class VersionedMachine:
         """The shard's record in this view."""
         return self._place(txn, shard).record
 
+    def records(self, txn: ReadTxn, shards: slice) -> list[ShardRecord]:
+        """The records of some shards."""
+        return [self.record(txn, shard) for shard in range(self.shard_count(txn))[shards]]
+
     def _place(self, txn: ReadTxn, shard: int) -> _Place:
         payload = txn.get(SHARDS, u16(shard))
         if payload is None:

@@ -21,6 +21,7 @@ from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.server import Gate, GroupServer
+from shardkv.shards import ShardRecord
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
 from shardkv.store.writer import ThreadWriter
@@ -113,7 +114,7 @@ class KvServerHost:
             if access is not None:
                 nursery.start_soon(watch_tokens(spec, rpc, access, server).run)
             if spec.metrics is not None:
-                await nursery.start(MetricsServer(self.recent_status).serve, spec.metrics)
+                await nursery.start(MetricsServer(self._brief_status, self._records).serve, spec.metrics)
             address = await nursery.start(server.serve, spec.listen)
             self.on_event({"event": "listening", "address": address_text(address)})
             self.on_event({"event": "leader", "term": 0, "leader": spec.peer})
@@ -172,10 +173,16 @@ class KvServerHost:
 
     def status(self) -> dict[str, Any]:
         """The same keys as the status of a Raft peer (`shardkv.admin`), if they mean something here."""
-        spec = self.spec
         with self.engine.read() as txn:
-            state_hash = self.machine.state_hash(txn)
             shards = [list(row) for row in self.machine.shard_table(txn)]
+            return {**self._brief_status(), "state_hash": self.machine.state_hash(txn).hex(), "shards": shards}
+
+    def _records(self, shards: slice) -> list[ShardRecord]:
+        with self.engine.read() as txn:
+            return self.machine.records(txn, shards)
+
+    def _brief_status(self) -> dict[str, Any]:
+        spec = self.spec
         return {
             "name": spec.name,
             "cluster": spec.cluster.hex(),
@@ -196,13 +203,11 @@ class KvServerHost:
             "base": [0, 0],
             "log_from": 1,
             "snapshots": 0,
-            "state_hash": state_hash.hex(),
             "log_bytes": 0,
             "pending_bytes": 0,
             "requests_sent": 0 if self._rpc is None else self._rpc.requests_sent,
             "messages_sent": 0 if self._rpc is None else self._rpc.requests_sent,
             "commits": self.engine.last_txnid(),
-            "shards": shards,
             "map_used_bytes": self.engine.info().used_bytes,
             "commit_s": self.writer.commit_s,
             "port": self.tcp.status(),

@@ -16,17 +16,23 @@ from typing import Any
 
 import trio
 
+from shardkv.shards import ShardRecord
+
 REQUEST_BYTES, REQUEST_S = 8 << 10, 5.0
 """The longest request, and how many seconds it may take with its answer."""
 CALLERS_MAX = 16
 """For each further caller, the oldest one is disconnected."""
+SHARDS_AT_ONCE = 32
+"""So many shards are counted in one step of the event loop."""
 TEXT = "text/plain; charset=utf-8"
 OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 
 Sample = tuple[Mapping[str, Any], float]
 
 
-def _families(status: Mapping[str, Any]) -> Iterator[tuple[str, str, str, list[Sample]]]:
+def _families(
+    status: Mapping[str, Any], shards: Mapping[str, int], keys: int
+) -> Iterator[tuple[str, str, str, list[Sample]]]:
     """(name, type, description, samples) of each figure. `status` is the reply to PEER_STATUS (`shardkv.admin`)."""
 
     def one(value: float) -> list[Sample]:
@@ -49,9 +55,8 @@ def _families(status: Mapping[str, Any]) -> Iterator[tuple[str, str, str, list[S
     yield "shardkv_disk_commits", "counter", "Commits to the disk.", one(status["commits"])
     yield "shardkv_commit_seconds", "gauge", "How long the last commits took on average.", one(status["commit_s"])
     yield "shardkv_messages_sent", "counter", "Messages to other peers.", one(status["messages_sent"])
-    shards = Counter(row[1] for row in status["shards"])
     yield "shardkv_shards", "gauge", "Shards by state.", [({"state": key}, shards[key]) for key in sorted(shards)]
-    yield "shardkv_keys", "gauge", "Keys in its shards.", one(sum(row[4] for row in status["shards"]))
+    yield "shardkv_keys", "gauge", "Keys in its shards.", one(keys)
     yield "shardkv_connections", "gauge", "Open connections.", one(port["connections"])
     yield "shardkv_clients", "gauge", "Connected clients.", one(port["clients"])
     yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", one(port["waiting"])
@@ -65,10 +70,10 @@ def _families(status: Mapping[str, Any]) -> Iterator[tuple[str, str, str, list[S
         yield "shardkv_certificate_expiry_seconds", "gauge", about, one(port["certificate"]["expires_s"])
 
 
-def metrics_text(status: Mapping[str, Any]) -> str:
-    """The status of a peer as OpenMetrics."""
+def metrics_text(status: Mapping[str, Any], shards: Mapping[str, int], keys: int) -> str:
+    """The status of a peer as OpenMetrics. `shards` has the number of its shards in each state."""
     lines = []
-    for name, kind, about, samples in _families(status):
+    for name, kind, about, samples in _families(status, shards, keys):
         lines += [f"# TYPE {name} {kind}", f"# HELP {name} {about}"]
         end = {"counter": "_total", "info": "_info"}.get(kind, "")
         for labels, value in samples:
@@ -85,10 +90,12 @@ def reason_against(status: Mapping[str, Any]) -> str:
 
 
 class MetricsServer:
-    """Answers monitors. `status` gives what PEER_STATUS does."""
+    """Answers monitors. `status` gives what PEER_STATUS does, and may leave out `shards`. `records` gives the records of
+    some shards."""
 
-    def __init__(self, status: Callable[[], Mapping[str, Any]]) -> None:
+    def __init__(self, status: Callable[[], Mapping[str, Any]], records: Callable[[slice], list[ShardRecord]]) -> None:
         self._status = status
+        self._records = records
         self._callers: dict[trio.CancelScope, None] = {}
 
     async def serve(
@@ -106,17 +113,27 @@ class MetricsServer:
                 next(iter(self._callers)).cancel()  # who says nothing must not keep others out
             try:
                 if request := await _request(stream):
-                    await stream.send_all(self._reply(*request))
+                    await stream.send_all(await self._reply(*request))
             finally:
                 del self._callers[scope]
         await trio.aclose_forcefully(stream)
 
-    def _reply(self, method: str, path: str) -> bytes:
+    async def _metrics(self) -> str:
+        """The peer does other work in between, so that many shards do not hold it for long."""
+        shards, keys, first = Counter[str](), 0, 0
+        while records := self._records(slice(first, first + SHARDS_AT_ONCE)):
+            shards.update(record.state.name.lower() for record in records)
+            keys += sum(record.rows for record in records)
+            first += SHARDS_AT_ONCE
+            await trio.lowlevel.checkpoint()
+        return metrics_text(self._status(), shards, keys)
+
+    async def _reply(self, method: str, path: str) -> bytes:
         code, kind, text = "200 OK", TEXT, "ok\n"
         if method not in ("GET", "HEAD"):
             code, text = "405 Method Not Allowed", "only GET\n"
         elif path == "/metrics":
-            kind, text = OPEN_METRICS, metrics_text(self._status())
+            kind, text = OPEN_METRICS, await self._metrics()
         elif path == "/readyz":
             if why := reason_against(self._status()):
                 code, text = "503 Service Unavailable", f"{why}\n"

@@ -2,7 +2,7 @@
 
 `shardkv.redis_commands` says what the commands on keys do, and `shardkv.redis_protocol` how they are sent. Each peer
 answers for all keys. If it leads the group of a key, it gives the command to its own node; otherwise a client of this
-process sends it to the right peer.
+process sends it to the right peer, with the user's token. So that peer applies the user's role and limits.
 
 **Connections.** One task reads from all of them, because a task for each one takes three times as long. The commands of one
 connection are done in order. Those that a client sends without waiting for the replies are done together, as far as they are
@@ -37,7 +37,8 @@ from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Step
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
-from shardkv.raftlog.net.base import RequestSink, RpcClient
+from shardkv.raftlog.net.base import RequestSink
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, tune
 from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.redis_commands import (
@@ -66,11 +67,12 @@ from shardkv.redis_commands import (
     watched,
 )
 from shardkv.redis_protocol import ABORTED, COMMAND_BYTES, TOO_LONG, CommandReader, encode
+from shardkv.router import Router
 
 DEADLINE_S = 4.0
 """How long a command may take. Clients give up after about five seconds, and then send it again."""
 CLIENTS = 8
-"""How many of our clients, each with its session, send the commands of all connections to other peers."""
+"""How many of our clients, each with its session, send the commands of one token to other peers."""
 CONNECTIONS_MAX = 10_000
 SPARE_FILES = 1024
 """How many files the rest of the peer may open."""
@@ -177,7 +179,8 @@ class _Connection:
         self.server = server
         self.fd = fd
         self.number = number
-        self.client = server.clients[number % len(server.clients)]
+        self.client: Client
+        """Sends its commands to other peers, once it has proved a token."""
         self.reader = CommandReader()
         self.protocol = 2
         self.name = b""
@@ -376,7 +379,7 @@ class _Request:
 
     __slots__ = ("args", "method", "reply", "token")
 
-    role = Role.PEER
+    role = Role.WRITE  # the port has checked the user's role
     gone = False
 
     def __init__(self, method: Method, args: list[Any], token: bytes, reply: Callable[[Any], None]) -> None:
@@ -396,9 +399,9 @@ class _Request:
 # --- the server ------------------------------------------------------------------------------------------------------
 
 
-def clients_of(rpc: RpcClient, controllers: Sequence[str], rng: Random) -> tuple[Client, ...]:
-    """The clients that send commands to other peers. They share what they know about the groups."""
-    first = make_client(rpc, controllers, rng, deadline_s=DEADLINE_S)
+def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
+    """The clients that send a user's commands to other peers. They share what they know about the groups."""
+    first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
     return first, *(Client(first.router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
 
 
@@ -442,12 +445,13 @@ class _Share:
 
 
 class RedisServer:
-    """Answers Redis' clients at one port. `node` is the number of the group that this peer belongs to, and what takes its
-    requests. `access` has the tokens that clients must prove; without it, everybody may do everything."""
+    """Answers Redis' clients at one port. `clients_of` is called once for each user. `node` is the number of the
+    group that this peer belongs to, and what takes its requests. `access` has the tokens that clients must prove; without
+    it, everybody may do everything."""
 
     def __init__(
         self,
-        clients: Sequence[Client],
+        clients_of: Callable[[Token | None], Sequence[Client]],
         wall_ms: Callable[[], int],
         *,
         node: tuple[int, RequestSink] | None = None,
@@ -456,11 +460,11 @@ class RedisServer:
         on_trouble: Callable[[str], None] = lambda text: None,
     ) -> None:
         self._limits = limits or ServerLimits()
-        self.clients = clients
+        self._clients_of = clients_of
+        self._clients: dict[bytes, Sequence[Client]] = {}
         self.troubles = Troubles(on_trouble)
         self.arriving = _Kept(self._limits.arriving_bytes_max)
         self.unread = _Unread(self._limits.unread_all_max)
-        self._router = clients[0].router
         self._node = node
         self._access = access
         self._actions = key_commands(wall_ms)
@@ -509,7 +513,7 @@ class RedisServer:
             self.epoll.register(connection.fd, READABLE)
             try:
                 if self._access is None:
-                    self._welcome(connection, b"")
+                    self._welcome(connection, None)
                 with trio.move_on_after(self._limits.handshake_s):
                     await connection.known.wait()
                 if connection.known.is_set():
@@ -666,7 +670,7 @@ class RedisServer:
     def _ask_node(self, connection: _Connection, actions: Sequence[Action]) -> bool:
         """Let this peer's own node do some actions, as one request. Returns False if that is not possible."""
         steps = actions[0].steps if len(actions) == 1 else [step for action in actions for step in action.steps]
-        request = self._request(steps, actions[0].read)
+        request = self._request(connection.client.router, steps, actions[0].read)
         if request is None:
             return False
         method, args, results = request
@@ -685,11 +689,11 @@ class RedisServer:
         return True
 
     def _request(
-        self, steps: Sequence[Step], read: Method | None
+        self, router: Router, steps: Sequence[Step], read: Method | None
     ) -> tuple[Method, list[Any], Callable[..., list[Any] | None]] | None:
         """The request to this peer's own node for some steps, and how to get their results from its reply. None if the
         group does not serve all keys, or if it takes several requests."""
-        router, first = self._router, steps[0].key
+        first = steps[0].key
         if self._node is None or len(steps) > MAX_PAGE_ROWS:
             return None
         if any(router.owner(step.key) != self._node[0] for step in steps):
@@ -790,14 +794,16 @@ class RedisServer:
         if proved != connection.token and sum(other.token == proved for other in self._open.values()) >= most:
             self.troubles(f"a Redis client was refused: {most} others have the same token", "token")
             raise RedisError("ERR max number of clients reached")
-        self._welcome(connection, proved)
+        self._welcome(connection, token)
         return "OK"
 
-    def _welcome(self, connection: _Connection, token: bytes) -> None:
-        connection.token = token
+    def _welcome(self, connection: _Connection, user: Token | None) -> None:
+        token = connection.token = b"" if user is None else token_id(user.verifier)
         if token not in self._shares:
             self._shares[token] = _Share(partial(self.unread.room, token))
-        connection.reader.limit_bytes = COMMAND_BYTES
+            self._clients[token] = self._clients_of(user)
+        connection.client = self._clients[token][connection.number % CLIENTS]
+        connection.reader.limit_bytes = min(COMMAND_BYTES, self._limits.frame_bytes_max)
         self._strangers.pop(connection, None)
         connection.known.set()
 
@@ -928,9 +934,10 @@ def _discard(connection: _Connection) -> str:
     return _unwatch(connection)
 
 
-def _too_long(_: _Connection) -> str:
+def _too_long(connection: _Connection) -> str:
+    most = connection.reader.limit_bytes
     raise RedisError(
-        f"ERR a command has at most {COMMAND_BYTES >> 20} MiB, and each argument counts {WORD_BYTES} bytes more"
+        f"ERR a command has at most {most / (1 << 20):.3g} MiB, and each argument counts {WORD_BYTES} bytes more"
     )
 
 

@@ -53,6 +53,13 @@ class Denied(CallFailed):
         super().__init__(text, sent=False)
 
 
+class TooLong(CallFailed):
+    """The request is longer than this server's settings allow. It was not sent."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, sent=False)
+
+
 class Untrusted(CallFailed):
     """The caller does not accept the server's certificate, and sent nothing. The operator may replace it at any time."""
 

@@ -6,6 +6,8 @@ memory is used. Each side begins with a handshake:
     caller -> server   [magic, [lowest, highest], kind, cluster id, gid | null, sender, incarnation, to, token id, nonce]
     server -> caller   [magic, version, answer, reason, cluster id, nonce, proof]
 
+A server with lower `FrameLimits` than those of the protocol adds them to its WELCOME, as [bytes, requests].
+
 If the answer is PROVE, the caller sends its proof in the next frame, and the server answers again (see `access`). If
 the last answer is not WELCOME, the connection is closed.
 
@@ -27,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 import cbor2
 
@@ -67,6 +69,30 @@ REQUEST_ITEMS = 1 << 13
 """The most CBOR values in a request, including nested ones."""
 MAX_TERM = 1 << 62
 """No group has so many elections. A peer that took a higher term from a message could soon not store the next one."""
+
+
+LOWEST_FRAME_BYTES = 16 << 10
+"""No server has a lower limit for frames."""
+
+
+class FrameLimits(NamedTuple):
+    """The longest frame that a server takes from a client, and the most items in it."""
+
+    size_bytes: int = MAX_FRAME_BYTES
+    items: int = BATCH_ITEMS
+
+    @property
+    def item_bytes(self) -> int:
+        """The longest item: it must fit into a frame of its own."""
+        return self.size_bytes - (MAX_FRAME_BYTES - MAX_ITEM_BYTES)
+
+    @property
+    def possible(self) -> bool:
+        """Whether a server can have these limits."""
+        return LOWEST_FRAME_BYTES <= self.size_bytes <= MAX_FRAME_BYTES and 1 <= self.items <= BATCH_ITEMS
+
+
+PROTOCOL_LIMITS = FrameLimits()
 
 
 class FrameError(CodecError):
@@ -152,11 +178,13 @@ class Welcome:
     cluster: bytes = b""
     nonce: bytes = b""
     proof: bytes = b""
+    limits: FrameLimits = PROTOCOL_LIMITS
 
     def encode(self) -> bytes:
         """As a frame."""
         version = 0 if self.answer is Answer.WRONG_PROTOCOL else PROTOCOLS[1]
-        return frame(dumps([MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]))
+        row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
+        return frame(dumps(row if self.limits == PROTOCOL_LIMITS else [*row, list(self.limits)]))
 
 
 def decode_welcome(body: bytes) -> Welcome:
@@ -168,7 +196,14 @@ def decode_welcome(body: bytes) -> Welcome:
     if answer == Answer.WELCOME and row[1] not in range(PROTOCOLS[0], PROTOCOLS[1] + 1):
         raise FrameError(f"the server chose protocol {shown(row[1])}, which was not offered")
     known = answer in tuple(Answer)
-    return Welcome(Answer(answer) if known else Answer.REFUSED, reason, cluster, nonce, proof)
+    return Welcome(Answer(answer) if known else Answer.REFUSED, reason, cluster, nonce, proof, _limits(row[7:]))
+
+
+def _limits(rest: list[Any]) -> FrameLimits:
+    match rest:
+        case [[int(size_bytes), int(items)], *_] if FrameLimits(size_bytes, items).possible:
+            return FrameLimits(size_bytes, items)
+    return PROTOCOL_LIMITS
 
 
 def _handshake(body: bytes) -> list[Any]:
@@ -250,13 +285,14 @@ def encode_message_bytes(message: Message) -> bytes:
     return dumps(encode_message(message))
 
 
-def encode_batch(encoded: Sequence[bytes]) -> list[bytes]:
-    """Frames that hold these encoded messages, requests or replies, in order. Each is at most `MAX_ITEM_BYTES`."""
+def encode_batch(encoded: Sequence[bytes], limits: FrameLimits = PROTOCOL_LIMITS) -> list[bytes]:
+    """Frames that hold these encoded messages, requests or replies, in order. Each is at most `limits.item_bytes`."""
+    most_bytes = BATCH_BYTES if limits is PROTOCOL_LIMITS else min(BATCH_BYTES, limits.item_bytes)
     frames = []
     batch: list[bytes] = []
     size = 0
     for item in encoded:
-        if batch and (size + len(item) > BATCH_BYTES or len(batch) == BATCH_ITEMS):
+        if batch and (size + len(item) > most_bytes or len(batch) == limits.items):
             frames.append(_batch_frame(batch, size))
             batch, size = [], 0
         batch.append(item)
@@ -283,9 +319,9 @@ def _items(body: bytes) -> list[Any]:
     return items
 
 
-def _check_count(items: int) -> None:
-    if items > BATCH_ITEMS:
-        raise FrameError(f"a frame of {items} items; at most {BATCH_ITEMS}")
+def _check_count(items: int, most: int = BATCH_ITEMS) -> None:
+    if items > most:
+        raise FrameError(f"a frame of {items} items; at most {most}")
 
 
 def decode_messages(body: bytes) -> list[Message]:
@@ -332,17 +368,22 @@ def _fitting(encoded: bytes) -> bytes:
     return encoded
 
 
-def in_parts(body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS) -> Iterator[bytes]:
+def in_parts(
+    body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS, most: int = BATCH_ITEMS
+) -> Iterator[bytes]:
     """Divide a longer frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of
     anything takes a millisecond at most. It takes longer to find where the requests end, so a part of a longer frame has
-    at most `part_requests`. Raises `CodecError`."""
-    if len(body) <= part_bytes:
+    at most `part_requests`. Raises `CodecError`, also if the whole frame has more than `most` requests."""
+    if len(body) <= min(part_bytes, most):
         yield body
         return
     major, left, at = read_head(body, 0)
     if major != 4:
         raise CodecError("no requests: not an array")
-    _check_count(left)
+    _check_count(left, most)
+    if len(body) <= part_bytes:
+        yield body
+        return
     whole = left
     while left:
         first, taken = at, 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from random import Random
 from types import TracebackType
@@ -22,10 +23,19 @@ from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.messages import Request as PeerRequest
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
-from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, Denied, StillOut, Untrusted, WrongServer
+from shardkv.raftlog.net.base import (
+    DEFAULT_CALL_TIMEOUT_S,
+    CallFailed,
+    Denied,
+    StillOut,
+    TooLong,
+    Untrusted,
+    WrongServer,
+)
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_ITEM_BYTES,
+    PROTOCOL_LIMITS,
     Answer,
     Deframer,
     Hello,
@@ -235,6 +245,7 @@ class _Connection:
         self.forked = False
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
+        self.limits = PROTOCOL_LIMITS
         self.scope = trio.CancelScope()
 
     def let_go(self) -> None:
@@ -253,6 +264,8 @@ class _Connection:
 
     def take(self, now: float) -> list[bytes]:
         """The requests that may be sent now. Their time-outs start."""
+        if self.limits is not PROTOCOL_LIMITS:
+            self._fail_too_long()
         taken: dict[int, bytes] = {}
         full = False
         for number, data in self.unsent.items():
@@ -269,6 +282,12 @@ class _Connection:
         else:
             self.unsent = {number: data for number, data in self.unsent.items() if number not in taken}
         return list(taken.values())
+
+    def _fail_too_long(self) -> None:
+        most = self.limits.item_bytes
+        for number in [number for number, data in self.unsent.items() if len(data) > most]:
+            text = f"a request of {len(self.unsent.pop(number))} bytes; {self.address} takes at most {most} (frame_bytes_max)"
+            self.calls.pop(number).end(None, TooLong(text))
 
     def _remove(self, number: int) -> _Call | None:
         """Remove a call. This makes room for others."""
@@ -372,11 +391,22 @@ class TcpRpcClient:
         self._routes = routes or {}
         self._numbers = 0
         self._connections: dict[tuple[str, int | None], _Connection] = {}
+        self._others: list[TcpRpcClient] = []
+        """See `with_secret`."""
         self._manager: Any = None
         self._nursery: trio.Nursery | None = None
         self._next_late = trio.CancelScope()
         """Ends at the earliest deadline of all calls. A scope for each call would cost more than the call."""
         _clients.add(self)
+
+    def with_secret(self, secret: bytes) -> TcpRpcClient:
+        """A client that proves another token, and is otherwise like this one. It is open as long as this one."""
+        token = None if self._token is None else replace(self._token, secret=secret)
+        other = TcpRpcClient(self._cluster, self._routes, token)
+        other._nursery = self._nursery
+        other.start_soon(other._end_late)
+        self._others.append(other)
+        return other
 
     def let_go(self) -> None:
         """In a forked process: leave the connections to the parent."""
@@ -394,9 +424,10 @@ class TcpRpcClient:
     ) -> None:
         assert self._nursery is not None
         self._nursery.cancel_scope.cancel()
-        self._nursery = None
-        for connection in self._connections.values():
-            connection.close("the client is closed")
+        for client in (self, *self._others):
+            client._nursery = None
+            for connection in client._connections.values():
+                connection.close("the client is closed")
         # The block's own error goes on as it is, not wrapped into a group: it is not the nursery's.
         await self._manager.__aexit__(None, None, None)
 
@@ -460,7 +491,8 @@ class TcpRpcClient:
             with connection.scope:
                 address = self._routes.get(connection.address, connection.address)
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid)
-                stream, cluster = await dial(parse_address(address), hello, self._token)
+                stream, welcome = await dial(parse_address(address), hello, self._token)
+                cluster, connection.limits = welcome.cluster, welcome.limits
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"
                 connection.stream = stream
@@ -488,7 +520,7 @@ class TcpRpcClient:
                 connection.wake = trio.Event()
                 await connection.wake.wait()
             self.requests_sent += len(batch)
-            await stream.send_all(b"".join(encode_batch(batch)))
+            await stream.send_all(b"".join(encode_batch(batch, connection.limits)))
 
     async def _receive(self, connection: _Connection, stream: Stream, scope: trio.CancelScope) -> None:
         deframer = Deframer()

@@ -63,8 +63,8 @@ def tune(stream: trio.SocketStream, silence_s: float) -> None:
             stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
-async def dial(address: Address, hello: Hello, token: Token | None = None) -> tuple[Stream, bytes]:
-    """Connect and do the handshake. Returns the connection and the server's cluster id. With a token, both sides have
+async def dial(address: Address, hello: Hello, token: Token | None = None) -> tuple[Stream, Welcome]:
+    """Connect and do the handshake. Returns the connection and the server's answer. With a token, both sides have
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`."""
     with trio.move_on_after(CONNECT_S):
         try:
@@ -84,7 +84,7 @@ async def dial(address: Address, hello: Hello, token: Token | None = None) -> tu
         finally:
             if not done:
                 raw.socket.close()
-        return stream, welcome.cluster
+        return stream, welcome
     raise TimeoutError(f"no handshake in {CONNECT_S} s")
 
 

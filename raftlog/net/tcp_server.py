@@ -27,12 +27,16 @@ from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.frames import (
     AT_WORK,
+    BATCH_ITEMS,
+    LOWEST_FRAME_BYTES,
     MAX_FRAME_BYTES,
     MAX_HANDSHAKE_BYTES,
     MAX_ITEM_BYTES,
+    PROTOCOL_LIMITS,
     Answer,
     Deframer,
     FrameError,
+    FrameLimits,
     Hello,
     Kind,
     Welcome,
@@ -84,6 +88,10 @@ class ServerLimits:
 
     handshake_s: float = 5.0
     """How long a new connection may take to prove who it is."""
+    frame_bytes_max: int = MAX_FRAME_BYTES
+    """The longest frame of a client, and so its longest request. It can only be lowered. Peers have the default."""
+    frame_requests_max: int = BATCH_ITEMS
+    """The same for the number of requests in a frame. Clients learn both limits in the handshake."""
     clients_of_token_max: int = 768
     """The most clients with the same token."""
     turn_ms: int = 1
@@ -123,6 +131,10 @@ class ServerLimits:
 
     def __post_init__(self) -> None:
         relations = (
+            (
+                self.frames_of(Role.READ).possible,
+                f"frame_bytes_max must be {LOWEST_FRAME_BYTES}..{MAX_FRAME_BYTES}, and frame_requests_max 1..{BATCH_ITEMS}",
+            ),
             (self.clients_max < self.connections_max, "clients_max must be below connections_max"),
             (self.unread_pause_bytes < self.unread_bytes_max, "unread_pause_bytes must be below unread_bytes_max"),
             (self.unread_bytes_max > MAX_ITEM_BYTES + 64, f"unread_bytes_max must be above {MAX_ITEM_BYTES + 64}"),
@@ -130,6 +142,10 @@ class ServerLimits:
         for holds, text in relations:
             if not holds:
                 raise ValueError(f"{text}: {self}")
+
+    def frames_of(self, role: Role) -> FrameLimits:
+        """The limits for the frames of a caller."""
+        return PROTOCOL_LIMITS if role is Role.PEER else FrameLimits(self.frame_bytes_max, self.frame_requests_max)
 
 
 class PortCounts:
@@ -241,6 +257,7 @@ class _Client:
         self.share = share
         self.token = hello.token
         self.role = role
+        self.frame_requests_max = limits.frames_of(role).items
         self.outbox = Outbox(limits.unread_bytes_max)
         self.outstanding = 0
         self.outstanding_bytes = 0
@@ -619,7 +636,7 @@ class TcpServer:
         if caller is None:
             raise FrameError(f"no handshake in {self._limits.handshake_s:g} s")
         hello, role = caller
-        deframer.limit_bytes = MAX_FRAME_BYTES
+        deframer.limit_bytes = self._limits.frames_of(role).size_bytes
         if isinstance(stream, TlsStream):
             stream.allowed_bytes = math.inf
         if hello.kind is Kind.PEER:
@@ -641,8 +658,8 @@ class TcpServer:
             answer, reason = self._answer(hello, role)
         except WrongProtocol as error:
             answer, reason = Answer.WRONG_PROTOCOL, str(error)
-        known = self._cluster if role else b""
-        await stream.send_all(Welcome(answer, reason, known).encode())
+        told = Welcome(answer, reason, self._cluster, limits=self._limits.frames_of(role))
+        await stream.send_all((told if role else Welcome(answer, reason)).encode())
         if answer is Answer.WELCOME:
             return hello, role
         self.counts.refused += 1
@@ -826,7 +843,7 @@ class TcpServer:
         requests: list[_TcpRequest] = []
         taken_bytes = 0
         for body in bodies:
-            for part in in_parts(body, most_bytes, most):
+            for part in in_parts(body, most_bytes, most, client.frame_requests_max):
                 found = decode_requests(part)
                 size = len(part) // max(1, len(found))  # on average: what matters is the sum
                 requests += [_TcpRequest(client, number, method, args, size, now) for number, method, args in found]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
+from functools import partial
 from queue import SimpleQueue
 from random import Random
 
@@ -13,7 +14,7 @@ import trio
 from shardkv.client import find_token
 from shardkv.config import ShardConfig
 from shardkv.group_machine import GroupMachine
-from shardkv.protocol import Code, Method
+from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.base import Request
@@ -21,6 +22,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.redis_server import RedisServer, clients_of
 from shardkv.router import Routing, encode_routing
+from shardkv.server import Gate
 from tests.shardkv.boxes import Box, install_empty
 
 LIMIT_S = 100.0
@@ -39,6 +41,8 @@ class Cluster:
         self.holding = False
         self.held: SimpleQueue[Request] = SimpleQueue()
         self.pages = 0
+        self.last_token = b""
+        """The id of the token with which the group was last asked over the network."""
         self.box = Box(GroupMachine(shards))
         install_empty(self.box, shards=shards)
         self._shards = shards
@@ -54,7 +58,9 @@ class Cluster:
             assert token is not None
             self.access = access = Access({token.verifier: Role.WRITE})
             self._token, self._scope = trio.lowlevel.current_trio_token(), nursery.cancel_scope
-            group = await nursery.start(TcpServer(bytes(16), 1, 0, self._serve, access=access).serve, ("127.0.0.1", 0))
+            group = await nursery.start(
+                TcpServer(bytes(16), 1, 0, self._from_network, access=access).serve, ("127.0.0.1", 0)
+            )
             names = (":".join(map(str, group)),)
             routing = encode_routing(Routing(ShardConfig(1, (1,) * self._shards, {1: names}), None, {1: names}))
 
@@ -67,12 +73,16 @@ class Cluster:
                 self.redis: list[int] = []
                 self.redis_servers: list[RedisServer] = []
                 for seed, node in enumerate(((1, self._serve), None)):  # the seed makes the numbers of their sessions
-                    clients = clients_of(rpc, [f"{host}:{port}"], Random(seed))
+                    clients = partial(clients_of, rpc, [f"{host}:{port}"], Random(seed))
                     redis = RedisServer(clients, lambda: self.box.time_ms, node=node, access=access)
                     self.redis_servers.append(redis)
                     self.redis.append((await nursery.start(redis.serve, ("127.0.0.1", 0)))[1])
                 started.set_result(f"{host}:{port}")
                 await trio.sleep_forever()
+
+    def _from_network(self, requests: Sequence[Request]) -> None:
+        self.last_token = requests[0].token
+        Gate(self._serve, NEEDS)(requests)
 
     def _serve(self, requests: Sequence[Request]) -> None:
         for request in requests:

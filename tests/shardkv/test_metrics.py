@@ -8,7 +8,8 @@ import pytest
 import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_metrics
 
-from shardkv.metrics import MetricsServer, metrics_text, reason_against
+from shardkv.metrics import SHARDS_AT_ONCE, MetricsServer, reason_against
+from shardkv.shards import ShardRecord, State
 
 STATUS: dict[str, Any] = {
     "name": "server-1-0",
@@ -30,7 +31,6 @@ STATUS: dict[str, Any] = {
     "commits": 9,
     "commit_s": 0.00025,
     "messages_sent": 4,
-    "shards": [[0, "serving", 1, None, 10, 100, 1, 5], [1, "serving", 1, None, 5, 100, 1, 5], [2, "none", 0] + [0] * 5],
     "port": {
         "connections": 3,
         "clients": 1,
@@ -44,14 +44,36 @@ STATUS: dict[str, Any] = {
 }
 
 
-def test_a_monitor_can_read_every_figure() -> None:
+RECORDS = [*[ShardRecord(State.SERVING, 1, 1)._replace(rows=5)] * 99, ShardRecord(State.FROZEN, 1, 1)]
+
+
+async def test_a_monitor_can_read_every_figure_and_the_peer_goes_on_meanwhile() -> None:
+    steps: list[int] = []
+    """How many records the server has read in each step of its task."""
+
+    class Steps(trio.abc.Instrument):
+        def before_task_step(self, task: trio.lowlevel.Task) -> None:
+            steps.append(0)
+
+    def records(shards: slice) -> list[ShardRecord]:
+        steps[-1] += len(RECORDS[shards])
+        return RECORDS[shards]
+
+    trio.lowlevel.add_instrument(Steps())
+    async with trio.open_nursery() as nursery:
+        address = await nursery.start(MetricsServer(lambda: STATUS, records).serve, ("127.0.0.1", 0))
+        async with await trio.open_tcp_stream(*address) as stream:
+            await stream.send_all(b"GET /metrics HTTP/1.1\r\n\r\n")
+            text = b"".join([data async for data in stream]).decode().partition("\r\n\r\n")[2]
+        nursery.cancel_scope.cancel()
+    assert max(steps) == SHARDS_AT_ONCE < len(RECORDS)
     found = {
         (sample.name, *sample.labels.values()): sample.value
-        for family in read_metrics(metrics_text(STATUS))
+        for family in read_metrics(text)
         for sample in family.samples
     }
     assert found["shardkv_commit_index",] == 12_345_678_901 and found["shardkv_commit_seconds",] == 0.00025
-    assert found["shardkv_keys",] == 15 and found["shardkv_shards", "serving"] == 2
+    assert found["shardkv_keys",] == 495 and found["shardkv_shards", "serving"] == 99
     assert found["shardkv_peer_info", "server-1-0", "00ff", "1", "0"] == 1
     assert found["shardkv_cut_connections_total", "unread"] == 1
     assert found["shardkv_certificate_expiry_seconds",] == 2_000_000_001
@@ -66,7 +88,7 @@ def test_who_cannot_do_its_part_says_why() -> None:
 async def test_who_says_nothing_keeps_no_monitor_out() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            address = await nursery.start(MetricsServer(lambda: STATUS).serve, ("127.0.0.1", 0))
+            address = await nursery.start(MetricsServer(lambda: STATUS, lambda shards: []).serve, ("127.0.0.1", 0))
             silent = [await trio.open_tcp_stream(*address) for _ in range(20)]
             async with await trio.open_tcp_stream(*address) as stream:
                 await stream.send_all(b"GET /livez HTTP/1.1\r\n\r\n")
@@ -91,7 +113,7 @@ async def test_who_says_nothing_keeps_no_monitor_out() -> None:
 async def test_a_request_gets_its_answer_and_nonsense_gets_none(request_text: str, reply: str) -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:
-            server = MetricsServer(lambda: {**STATUS, "health": "new"})
+            server = MetricsServer(lambda: {**STATUS, "health": "new"}, lambda shards: [])
             address = await nursery.start(server.serve, ("127.0.0.1", 0))
             async with await trio.open_tcp_stream(*address) as stream:
                 said = b""

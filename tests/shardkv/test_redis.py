@@ -27,7 +27,7 @@ from shardkv import redis_commands, redis_server
 from shardkv.client import call_each, find_token
 from shardkv.errors import Unavailable
 from shardkv.protocol import MAX_STEPS, Code, DeleteStep, Transact
-from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.access import Role, token_id
 from shardkv.redis_commands import (
     KEYS_TOGETHER,
     PATTERN_BYTES,
@@ -478,6 +478,19 @@ def test_only_tokens_of_the_cluster_get_in(shared: Cluster) -> None:
         shared.access.grant({})  # the token is withdrawn
         with pytest.raises(redis.ConnectionError):  # NOAUTH, or closed already
             client.get("a")
+
+
+def test_a_command_goes_to_another_peer_with_the_token_of_its_user(shared: Cluster) -> None:
+    reader, writer = new_token(), new_token()
+    shared.access.grant({reader.verifier: Role.READ, writer.verifier: Role.WRITE})
+    reads = ("GET mine", "TTL mine", "MGET mine other", "EXISTS mine other", "STRLEN mine", "KEYS mine", "SCAN 0")
+    for token, commands in ((writer, ("SET mine 1", "EXPIRE mine 99")), (reader, reads)):
+        with connected(shared, OTHER, password=token.text) as client:
+            for command in commands:
+                shared.last_token = b""
+                assert not isinstance(said(client, *command.split()), str), command
+                assert shared.last_token == token_id(token.verifier), command
+    shared.access.grant({})
 
 
 def logged_in(cluster: Cluster, data: bytes, *, known: bool = True) -> socket.socket:

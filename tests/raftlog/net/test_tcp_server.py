@@ -6,19 +6,22 @@ import gc
 import os
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from itertools import pairwise
+from random import Random
 
 import pytest
 import trio
 import trio.testing
 
+from shardkv.client import make_group_client
+from shardkv.errors import Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Access, Role, Token
-from shardkv.raftlog.net.base import Request, WrongServer
+from shardkv.raftlog.net.base import Request, TooLong, WrongServer
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_FRAME_BYTES,
@@ -596,3 +599,41 @@ async def test_who_names_no_group_is_only_told_about_the_server() -> None:
             assert await rpc.call(f"{host}:{port}", 1, [], gid=GID) == "data"
             assert (len(data.taken), len(about.taken)) == (1, 1)
             nursery.cancel_scope.cancel()
+
+
+async def test_lower_limits_of_frames_are_told_to_clients_and_do_not_hold_for_peers() -> None:
+    requests, troubles = Requests(), list[str]()
+    limits = ServerLimits(frame_bytes_max=20_000, frame_requests_max=3)
+    access = Access({MODEST.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
+    server = TcpServer(CLUSTER, GID, 0, requests, on_trouble=troubles.append, limits=limits, access=access)
+    with trio.fail_after(LIMIT_S):
+        async with trio.open_nursery() as nursery, TcpRpcClient(token=MODEST) as rpc:
+            at = await nursery.start(server.serve, ("127.0.0.1", 0))
+            address = "{}:{}".format(*at)
+
+            async def echo(size: int) -> None:
+                assert await rpc.call(address, 1, [bytes(size)], gid=GID, timeout_s=LIMIT_S) == [bytes(size)]
+
+            async def too_long() -> None:
+                with pytest.raises(TooLong, match="at most 19984"):
+                    await echo(20_000)
+
+            async with trio.open_nursery() as calls:
+                for size in 10 * (1, 1, 1, 1, 9_000, 9_000, 19_900):
+                    calls.start_soon(echo, size)
+                calls.start_soon(too_long)
+            with pytest.raises(Refused, match="frame_bytes_max"):
+                await make_group_client(rpc, [address], Random(1), gid=GID).put("key", bytes(20_000))
+            assert await rpc.with_secret(OPERATOR.secret).call(address, 1, [bytes(99_000)], gid=GID, timeout_s=LIMIT_S)
+            assert len(requests.taken) == 71 and not troubles
+
+            for sizes, why in (([20_000], "bytes; at most 20000"), ([0] * 4, "4 items; at most 3")):
+                stream, _ = await tcp_link.dial(at, CLIENT, MODEST)
+                async with stream:
+                    await stream.send_all(encode_batch([encode_request(1, 1, [bytes(size)]) for size in sizes])[0])
+                    with suppress(trio.BrokenResourceError):
+                        assert not await stream.receive_some()
+                assert why in troubles[-1] and len(requests.taken) == 71
+            nursery.cancel_scope.cancel()
+    with pytest.raises(ValueError, match="frame_bytes_max must be"):
+        ServerLimits(frame_bytes_max=MAX_FRAME_BYTES + 1)
