@@ -30,7 +30,7 @@ PEER_STATUS returns the keys of PEER_INFO and these:
     commit_s                             how long the last commits took on average
     port                                 of the TCP port: {connections clients waiting}, and since the start {refused
                                          cut answered answered_s}; `cut` says how many connections each limit ended.
-                                         `certificate` is null, or {expires_s problem} (`shardkv.raftlog.net.tls`)
+                                         `certificate` is null, or {expires_s file problem} (`shardkv.raftlog.net.tls`)
     diverged agreed                      {peer: where its state began to differ from the majority's}, and the last
                                          position where a majority had equal states
     repaired scrub                       what the last start repaired, and {records rounds found repaired} of the check

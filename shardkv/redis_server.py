@@ -935,10 +935,8 @@ def _discard(connection: _Connection) -> str:
 
 
 def _too_long(connection: _Connection) -> str:
-    most = connection.reader.limit_bytes
-    raise RedisError(
-        f"ERR a command has at most {most / (1 << 20):.3g} MiB, and each argument counts {WORD_BYTES} bytes more"
-    )
+    most = connection.reader.limit_bytes / (1 << 20)
+    raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
 
 
 def _quit(connection: _Connection) -> str:

@@ -21,8 +21,8 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
@@ -32,7 +32,7 @@ import trio
 
 import shardkv
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.fork_server import fork_server
@@ -422,7 +422,9 @@ class LocalCluster:
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
         already on the disks."""
         if not self.manifest.local:
-            return [name for name in self.manifest.names() if await self._ask_to_end(name)]
+            names = [name for name in self.manifest.names() if await self._ask_to_end(name)]
+            await self._require_ended({name: at for name, at in self.addresses().items() if name not in names})
+            return names
         with self.locked():
             names = self.running()
             await self._end(names)
@@ -530,6 +532,16 @@ class LocalCluster:
         """Ask a peer on another machine to end. False if it does not answer. It may still take a moment."""
         async with network(self.manifest.cluster, self.manifest.token) as rpc:
             return await shut_down(rpc, self.address(name))
+
+    async def _require_ended(self, addresses: Mapping[str, str]) -> None:
+        """Raises `ClusterError` if one of these peers is there."""
+        why: dict[str, str] = {}
+        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+            with suppress(Denied):
+                answering = await peer_statuses(rpc, addresses, denied=why)
+                why |= dict.fromkeys(answering, "this needs a token with the role admin")
+        if why:
+            raise ClusterError(f"not stopped: {', '.join(sorted(why))}: {why[min(why)]}")
 
     async def start(self, name: str, limit_s: float = USABLE_S) -> None:
         """Start one peer, and wait until it listens."""

@@ -194,7 +194,7 @@ def read_settings(path: Path) -> PeerSettings:
         shards=found.integer("shards", 1, MAX_SHARDS),
         metrics=found.address("metrics") if "metrics" in found else None,
         redis=found.address("redis") if "redis" in found else None,
-        limits=found.limits("limits"),
+        limits=_limits(found) if "limits" in found else {},
         cert=found.file("cert") or found.file("certificate"),  # its name in version 0.1.0
         key=found.file("key"),
         lease_reads=found.boolean("lease_reads", False),
@@ -208,18 +208,21 @@ def read_settings(path: Path) -> PeerSettings:
     return settings
 
 
+def _limits(found: TomlTable) -> dict[str, int]:
+    from shardkv.raftlog.net.tcp_server import ServerLimits
+
+    table = found.table("limits")
+    limits = {one.name: table.integer(one.name, 1, 1 << 40) for one in fields(ServerLimits) if one.name in table}
+    table.end()
+    try:
+        ServerLimits(**limits)
+    except ValueError as error:
+        raise found.wrong("limits", str(error)) from error
+    return limits
+
+
 def _check(settings: PeerSettings, found: TomlTable) -> None:
     """Raises `SettingsError` if the settings do not fit together."""
-    if settings.limits:
-        from shardkv.raftlog.net.tcp_server import ServerLimits
-
-        try:
-            ServerLimits(**settings.limits)
-        except TypeError:
-            names = ", ".join(limit.name for limit in fields(ServerLimits))
-            raise found.wrong("limits", f"the limits are {names}") from None
-        except ValueError as error:
-            raise found.wrong("limits", str(error)) from error
     host = settings.listen[0]
     if settings.cert is None and (settings.key or settings.secret.ca):
         raise found.wrong("cert", "is missing: `key` and `ca` need it")

@@ -64,6 +64,8 @@ class TomlTable:
             if key not in self.asked:
                 near = get_close_matches(key, sorted(self.asked - set(self.values)) or sorted(self.asked), 1)
                 hint = f"; did you mean {self.prefix}{near[0]}?" if near else ""
+                if self.prefix and not near:
+                    hint = f"; if it is not meant for [{self.prefix[:-1]}], move it above the first [table]"
                 raise SettingsError(f"{self.path}: {self.prefix}{key}: unknown key{hint}")
 
     def _value(self, key: str, default: Any = None) -> Any:
@@ -156,12 +158,12 @@ class TomlTable:
             for meant, dialled in found.items()
         }
 
-    def limits(self, key: str) -> dict[str, int]:
-        """A table of positive integers. Empty if the key is missing."""
-        found = self._value(key, {})
-        if type(found) is not dict or any(type(number) is not int or number < 1 for number in found.values()):
-            raise self.wrong(key, f"must be a table with lines like clients_max = 100, not {_shown(found)}")
-        return found
+    def table(self, key: str) -> TomlTable:
+        """The table `[key]`."""
+        found = self._value(key)
+        if type(found) is not dict:
+            raise self.wrong(key, f"must be a table, not {_shown(found)}")
+        return TomlTable(self.path, found, f"{self.prefix}{key}.")
 
     def integers(self, key: str, least: int, most: int) -> tuple[int, ...]:
         """A list of integers from `least` to `most`."""

@@ -86,11 +86,6 @@ class FrameLimits(NamedTuple):
         """The longest item: it must fit into a frame of its own."""
         return self.size_bytes - (MAX_FRAME_BYTES - MAX_ITEM_BYTES)
 
-    @property
-    def possible(self) -> bool:
-        """Whether a server can have these limits."""
-        return LOWEST_FRAME_BYTES <= self.size_bytes <= MAX_FRAME_BYTES and 1 <= self.items <= BATCH_ITEMS
-
 
 PROTOCOL_LIMITS = FrameLimits()
 
@@ -201,8 +196,8 @@ def decode_welcome(body: bytes) -> Welcome:
 
 def _limits(rest: list[Any]) -> FrameLimits:
     match rest:
-        case [[int(size_bytes), int(items)], *_] if FrameLimits(size_bytes, items).possible:
-            return FrameLimits(size_bytes, items)
+        case [[int(size_bytes), int(items)], *_] if size_bytes >= LOWEST_FRAME_BYTES and items >= 1:
+            return FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, BATCH_ITEMS))
     return PROTOCOL_LIMITS
 
 

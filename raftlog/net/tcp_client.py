@@ -286,7 +286,8 @@ class _Connection:
     def _fail_too_long(self) -> None:
         most = self.limits.item_bytes
         for number in [number for number, data in self.unsent.items() if len(data) > most]:
-            text = f"a request of {len(self.unsent.pop(number))} bytes; {self.address} takes at most {most} (frame_bytes_max)"
+            size = len(self.unsent.pop(number)) + self.limits.size_bytes - most
+            text = f"a frame of {size} bytes; {self.address} takes at most {self.limits.size_bytes} (frame_bytes_max)"
             self.calls.pop(number).end(None, TooLong(text))
 
     def _remove(self, number: int) -> _Call | None:

@@ -130,18 +130,16 @@ class ServerLimits:
     """A client or peer that reads nothing for this long is disconnected."""
 
     def __post_init__(self) -> None:
-        relations = (
-            (
-                self.frames_of(Role.READ).possible,
-                f"frame_bytes_max must be {LOWEST_FRAME_BYTES}..{MAX_FRAME_BYTES}, and frame_requests_max 1..{BATCH_ITEMS}",
-            ),
-            (self.clients_max < self.connections_max, "clients_max must be below connections_max"),
-            (self.unread_pause_bytes < self.unread_bytes_max, "unread_pause_bytes must be below unread_bytes_max"),
-            (self.unread_bytes_max > MAX_ITEM_BYTES + 64, f"unread_bytes_max must be above {MAX_ITEM_BYTES + 64}"),
+        ranges = (
+            ("frame_bytes_max", LOWEST_FRAME_BYTES, MAX_FRAME_BYTES, ""),
+            ("frame_requests_max", 1, BATCH_ITEMS, ""),
+            ("clients_max", 0, self.connections_max - 1, " (below connections_max)"),
+            ("unread_bytes_max", MAX_ITEM_BYTES + 65, 1 << 40, ""),
+            ("unread_pause_bytes", 0, self.unread_bytes_max - 1, " (below unread_bytes_max)"),
         )
-        for holds, text in relations:
-            if not holds:
-                raise ValueError(f"{text}: {self}")
+        for name, least, most, why in ranges:
+            if not least <= getattr(self, name) <= most:
+                raise ValueError(f"{name} must be {least}..{most}{why}, not {getattr(self, name)}")
 
     def frames_of(self, role: Role) -> FrameLimits:
         """The limits for the frames of a caller."""

@@ -32,6 +32,7 @@ FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
 READ_BYTES = 64 << 10
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_UNKNOWN_ISSUER = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
 
 
 class WrongCertificate(ConnectionError):
@@ -67,7 +68,7 @@ class TlsStream(trio.abc.AsyncResource):
             except ssl.SSLWantReadError:
                 pass
             except ssl.SSLCertVerificationError as error:
-                raise WrongCertificate(f"its certificate is not accepted: {error.verify_message}") from error
+                raise WrongCertificate(f"its certificate is not accepted: {_reason(error)}") from error
             except ssl.SSLError as error:
                 raise ConnectionError(f"no TLS: {error.reason or error}") from error
             if reply := self._outgoing.read():
@@ -158,6 +159,8 @@ class _Served(NamedTuple):
     context: ssl.SSLContext
     hash: bytes
     expires_s: int
+    file: str
+    """The name of the file with the certificate that expires first."""
 
 
 class Certificate:
@@ -177,7 +180,8 @@ class Certificate:
 
     def status(self) -> dict[str, Any]:
         """When the first certificate in the files expires, in unix seconds, and why newer files are not used."""
-        return {"expires_s": self._served.current().expires_s, "problem": self._served.problem}
+        served = self._served.current()
+        return {"expires_s": served.expires_s, "file": served.file, "problem": self._served.problem}
 
 
 def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
@@ -192,10 +196,16 @@ def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
         try:
             _connect_in_memory(_read_authority(ca), context)
         except ssl.SSLError as error:
-            why = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
-            raise ValueError(f"{cert} is not accepted by callers with {ca.name}: {why}") from error
-        chain += _certificates_in(ca)
-    return _Served(context, sha256(chain[0]).digest(), min(map(_expires_s, chain)))
+            raise ValueError(f"{cert} is not accepted: {_reason(error)}") from error
+    ends = [(_expires_s(one), file.name) for file in (cert, ca) if file is not None for one in _certificates_in(file)]
+    return _Served(context, sha256(chain[0]).digest(), *min(ends))
+
+
+def _reason(error: ssl.SSLError) -> str:
+    """Why a certificate is not accepted."""
+    if not isinstance(error, ssl.SSLCertVerificationError):
+        return str(error.reason or error)
+    return "it is not signed by the authority (`ca`)" if error.verify_code in _UNKNOWN_ISSUER else error.verify_message
 
 
 def _certificates_in(path: Path) -> list[bytes]:
@@ -203,7 +213,7 @@ def _certificates_in(path: Path) -> list[bytes]:
     with suppress(ValueError):
         if found := [*map(ssl.PEM_cert_to_DER_cert, _CERTIFICATE.findall(path.read_text(encoding="latin-1")))]:
             return found
-    raise ValueError(f"{path} has no certificate in the format PEM")
+    raise ValueError(f"{path} has no certificate: no line -----BEGIN CERTIFICATE----- with good data after it")
 
 
 def _expires_s(certificate: bytes) -> int:

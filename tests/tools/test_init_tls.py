@@ -82,7 +82,7 @@ def test_status_warns_before_a_certificate_expires_and_callers_check_the_authori
             expires = datetime.now(UTC) + timedelta(days=days)
             signed(tmp_path, "server-0-0", expires)
             text = status_once("expires_s", partial(eq, int(expires.timestamp())))
-            assert (f"expires on {expires:%Y-%m-%d %H:%M} UTC" in text) is (days < 30)
+            assert (f"server-0-0.crt expires on {expires:%Y-%m-%d %H:%M} UTC" in text) is (days < 30)
         (tmp_path / "server-0-0.key").write_text("half a file")
         assert "it still uses its old certificate" in status_once("problem", bool)
 
@@ -96,6 +96,8 @@ def test_status_warns_before_a_certificate_expires_and_callers_check_the_authori
             shardkv.connect_sync(tmp_path, ca=tmp_path / "admin.token")
         other.replace(tmp_path / "ca.crt")
         assert "certificate is not accepted" in command("status", "--dir", tmp_path).stderr
+        down = command("down", "--dir", tmp_path)
+        assert down.exit_code == 3 and "not stopped: server-0-0" in down.stderr
         monkeypatch.setenv("SHARDKV_CA", str(tmp_path / "ca.crt"))
         get = command("get", "key", "--deadline", "1.5", "--connect", f"127.0.0.1:{port}", token=token)
         assert "certificate is not accepted" in get.stderr

@@ -253,7 +253,7 @@ def _warnings(row: dict[str, Any]) -> Iterator[str]:
         left_s = certificate["expires_s"] - time.time()
         if left_s < WARN_DAYS * 86400:
             when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate["expires_s"]))
-            yield f"its certificate or its authority's {'expires' if left_s > 0 else 'expired'} on {when}: replace the files"
+            yield f"{certificate['file']} {'expires' if left_s > 0 else 'expired'} on {when}: renew it"
         if certificate["problem"]:
             yield f"it still uses its old certificate: {certificate['problem']}"
 

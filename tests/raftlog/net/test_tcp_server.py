@@ -615,7 +615,7 @@ async def test_lower_limits_of_frames_are_told_to_clients_and_do_not_hold_for_pe
                 assert await rpc.call(address, 1, [bytes(size)], gid=GID, timeout_s=LIMIT_S) == [bytes(size)]
 
             async def too_long() -> None:
-                with pytest.raises(TooLong, match="at most 19984"):
+                with pytest.raises(TooLong, match="at most 20000"):
                     await echo(20_000)
 
             async with trio.open_nursery() as calls:

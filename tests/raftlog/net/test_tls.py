@@ -194,7 +194,7 @@ async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not
             first = await shown(address, ca)
             signed(tmp_path, "server", datetime(2100, 1, 1))
             second = await shown(address, ca)
-            assert second != first and own.status() == {"expires_s": 4_102_444_800, "problem": ""}
+            assert second != first and own.status() == {"expires_s": 4_102_444_800, "file": "server.crt", "problem": ""}
             for spoil, problem in (
                 (lambda: signed(tmp_path, "server", datetime(2002, 1, 1)), "certificate has expired"),
                 (lambda: key.write_text(certificate_text("another")), "no key that fits"),
@@ -217,7 +217,7 @@ async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_to
     their_cert, their_key, their_ca = authority(tmp_path / "theirs")
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            for own, why in ((Certificate(cert, key), "expired"), (Certificate(their_cert, their_key), "issuer")):
+            for own, why in ((Certificate(cert, key), "expired"), (Certificate(their_cert, their_key), "not signed")):
                 address = await nursery.start(server(own).serve, ("127.0.0.1", 0))
                 assert await shown(address)
                 async with TcpRpcClient(CLUSTER, token=replace(SECRET, ca=ca)) as rpc:
