@@ -217,11 +217,9 @@ def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: A
     if message.match is not None:
         _advance(state, leader, progress, message.match)
         return
-    if progress.send_mode is SendMode.SNAPSHOT or (message.prev_index <= progress.match and message.counts):
-        return  # a late copy of an older refusal
-    if message.prev_index <= progress.match:  # the peer has lost entries that it had acknowledged
-        state.mark("acknowledgement lost")
-        progress.forget(min(message.hint, message.prev_index) - 1, message.prev_index + 1)
+    if progress.send_mode is SendMode.SNAPSHOT or message.prev_index <= progress.match:
+        # An old refusal. If the peer has lost entries that it had acknowledged, its reply to the next heartbeat says so.
+        return
     if progress.send_mode is SendMode.PROBE and message.prev_index != progress.next - 1:
         return
     hint = min(message.hint, message.prev_index)

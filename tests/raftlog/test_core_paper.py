@@ -164,6 +164,16 @@ def test_5_3_after_a_refusal_only_the_answer_to_the_probe_lets_the_leader_send_m
     assert [m.message.prev.index for m in played.wires[0, 1] if isinstance(m.message, AppendEntries)] == [6, 7]
 
 
+def test_5_3_old_refusals_of_a_recovering_peer_make_the_leader_send_nothing() -> None:
+    """Seed 110419: each was taken for a loss of entries, and the whole window was sent again. That caused more refusals."""
+    played = elected("".join(f"propose 0 {value}\n" for value in "abcd"))
+    assert send(played, 0, 1, AppendReply(2, 6, counts=False)) == []
+    for index in (3, 4, 5):
+        assert send(played, 0, 1, AppendReply(2, None, prev_index=index, hint=3, counts=False)) == []
+    (probe,) = send(played, 0, 1, HeartbeatReply(2, 2, 0, counts=False, received=2))
+    assert isinstance(probe, AppendEntries), "but the reply to a heartbeat shows a loss"
+
+
 def test_5_3_entries_that_are_there_already_cut_nothing() -> None:
     played = elected("propose 0 a\npropose 0 b\ndeliver all")
     log = state(played, 1).log
