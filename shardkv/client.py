@@ -308,7 +308,7 @@ class Client:
         and all attempts."""
         limit = self._deadline(deadline_s)
         finder = GroupFinder(self.router, command.key)
-        write = None
+        write, answered = None, False
         try:
             with trio.move_on_after(float("inf") if limit is None else limit):
                 shard = await finder.start()
@@ -325,11 +325,12 @@ class Client:
                         await finder.refused(hint_of(reply))
                     else:
                         finder.served(group)
+                        answered = True
                         return write.finish(reply)
             uncertain = write is not None and write.uncertain
             raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
         except Refused as refused:
-            if write is not None and write.uncertain:
+            if write is not None and write.uncertain and not answered:
                 raise after_a_lost_reply(refused) from refused
             raise
         finally:
@@ -622,7 +623,8 @@ class Options(TypedDict, total=False):
     `shardkv-data`."""
     ca: str | os.PathLike[str] | None
     """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only servers
-    whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory."""
+    whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory.
+    With "" the client accepts any certificate."""
     cluster: bytes
     """The cluster's id. The client then refuses to talk to any other cluster that listens at the same addresses."""
     sessions: bool
@@ -677,9 +679,12 @@ TOKEN_FILE = "admin.token"
 CA_FILE = "ca.crt"
 
 
-def find_token(folder: Path | None = None, text: str | None = None) -> Token | None:
-    """The token that this process should use, with its certificate authority; see `Options`. `folder` is the cluster's
-    directory, and `text` the token, if the caller has named them. Raises `ValueError`."""
+def find_token(
+    folder: Path | None = None, text: str | None = None, ca: str | os.PathLike[str] | None = None
+) -> Token | None:
+    """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
+    cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
+    folder = folder or Path(os.environ.get("SHARDKV_DIR", "shardkv-data"))
     if text is not None:
         token = Token.parse(text) if text else None
     elif text := os.environ.get("SHARDKV_TOKEN"):
@@ -688,21 +693,16 @@ def find_token(folder: Path | None = None, text: str | None = None) -> Token | N
         except ValueError as error:
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
     else:
-        folder = folder or Path(os.environ.get("SHARDKV_DIR", "shardkv-data"))
         try:
             token = Token.parse((folder / TOKEN_FILE).read_text(encoding="ascii"))
         except (OSError, UnicodeDecodeError):
-            return None
-    beside = folder / CA_FILE if folder is not None and (folder / CA_FILE).exists() else None
-    return _with_authority(token, os.environ.get("SHARDKV_CA") or beside)
-
-
-def _with_authority(token: Token | None, ca: str | os.PathLike[str] | None) -> Token | None:
-    """Raises `ValueError` if the file cannot be used."""
-    path = None if ca is None else Path(ca).absolute()
-    if path is not None:
-        caller_context(path)
-    return None if token is None else replace(token, ca=path)
+            token = None
+    if ca is None:
+        ca = os.environ.get("SHARDKV_CA") or (folder / CA_FILE if os.path.lexists(folder / CA_FILE) else "")
+    if token is None or not ca:
+        return token
+    caller_context(path := Path(ca).absolute())
+    return replace(token, ca=path)
 
 
 def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
@@ -720,8 +720,8 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         folder = Path(where)
         addresses, cluster = _read_cluster(folder)
         options = {**options, "cluster": cluster}
-    if (token := find_token(folder, options.get("token"))) is not None:
-        options = {"ca": token.ca, **options, "token": token.text}
+    if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
+        options = {**options, "token": token.text, "ca": token.ca or ""}
     return tuple(addresses), options
 
 
@@ -743,7 +743,7 @@ def _unopened(
     **options: Any,
 ) -> tuple[TcpRpcClient, Client]:
     """A client and its network. The network must be opened before the first call."""
-    network = TcpRpcClient(cluster, routes, _with_authority(Token.parse(token) if token else None, ca))
+    network = TcpRpcClient(cluster, routes, find_token(None, token, ca))
     return network, make_client(network, addresses, SystemRandom(), **options)
 
 

@@ -110,12 +110,14 @@ class MetricsServer:
         with trio.move_on_after(REQUEST_S) as scope, suppress(trio.BrokenResourceError):
             self._callers[scope] = None
             if len(self._callers) > CALLERS_MAX:
-                next(iter(self._callers)).cancel()  # who says nothing must not keep others out
+                oldest = next(iter(self._callers))  # who says nothing must not keep others out
+                del self._callers[oldest]
+                oldest.cancel()
             try:
                 if request := await _request(stream):
                     await stream.send_all(await self._reply(*request))
             finally:
-                del self._callers[scope]
+                self._callers.pop(scope, None)
         await trio.aclose_forcefully(stream)
 
     async def _metrics(self) -> str:

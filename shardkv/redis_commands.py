@@ -476,7 +476,11 @@ class Job:
         for number, action in enumerate(self._actions):
             results = [next(left) for _ in action.steps]
             failed = self._errors.get(number)
-            if isinstance(failed, Unavailable) and action.read is None and any(row is not None for row in results):
+            if (
+                isinstance(failed, Unavailable | Refused)
+                and action.read is None
+                and any(row is not None for row in results)
+            ):
                 failed = Maybe(f"a part was done: {failed}")
             replies.append(action.answer(results) if failed is None else error_of(failed))
         return replies
@@ -679,13 +683,19 @@ class KeyCalls:
             raise RedisError(SYNTAX)
         try:
             await self._flush(client)
-        except Unavailable as error:
+        except (Unavailable, Refused) as error:
             raise Maybe(f"some keys may be deleted: {error}") from error
         return "OK"
 
     async def _flush(self, client: Client) -> None:
         async def delete(keys: tuple[bytes, ...]) -> None:
-            await client.write(Transact((), tuple(map(DeleteStep, keys))))
+            try:
+                await client.write(Transact((), tuple(map(DeleteStep, keys))))
+            except Refused:
+                if not (half := len(keys) // 2):
+                    raise
+                await delete(keys[:half])  # the request may be too long for the server
+                await delete(keys[half:])
 
         for shard in range(await client.shards()):
             start: bytes | None = b""

@@ -505,7 +505,9 @@ class RedisServer:
                 if not self._strangers:
                     self.troubles(f"more than {self._most} Redis clients: one is refused", "clients")
                     return
-                next(iter(self._strangers)).close("too many clients, and it has not proved a token")
+                oldest = next(iter(self._strangers))
+                del self._strangers[oldest]
+                oldest.close("too many clients, and it has not proved a token")
             with suppress(OSError):  # it may be gone already: then reading says so
                 tune(stream, self._limits.silence_s)
             self._open[connection.fd] = connection
@@ -801,7 +803,10 @@ class RedisServer:
         token = connection.token = b"" if user is None else token_id(user.verifier)
         if token not in self._shares:
             self._shares[token] = _Share(partial(self.unread.room, token))
-            self._clients[token] = self._clients_of(user)
+            clients = self._clients_of(user)
+            for others in self._clients.values():  # the controllers may be down
+                clients[0].router.learn_from(others[0].router)
+            self._clients[token] = clients
         connection.client = self._clients[token][connection.number % CLIENTS]
         connection.reader.limit_bytes = min(COMMAND_BYTES, self._limits.frame_bytes_max)
         self._strangers.pop(connection, None)

@@ -140,6 +140,11 @@ class Router:
             self._refreshing.set()
             self._refreshing = None
 
+    def learn_from(self, other: Router) -> None:
+        """Take over the configuration that another router knows, if it is newer."""
+        if other._routing and (self._routing is None or other._routing.current.num > self._routing.current.num):
+            self._routing = other._routing
+
     def owner(self, of: bytes | int) -> int:
         """The group that probably serves a shard, or the shard of a key. 0 if nothing is known yet."""
         if self._routing is None:

@@ -473,7 +473,7 @@ def read_manifest(folder: Path) -> Manifest | None:
         redis=found.integer("redis", 0, MAX_PORT, 0),
         source=found.text("source") if "source" in found else "",
         secret=_read_token(folder / SECRET_FILE),
-        token=_read_token(folder / TOKEN_FILE),
+        token=_read_token(folder / TOKEN_FILE, os.environ.get("SHARDKV_CA")),
     )
     found.end()
     return manifest
@@ -483,9 +483,10 @@ def _if_there(folder: Path, name: str) -> Path | None:
     return folder.resolve() / name if (folder / name).exists() else None
 
 
-def _read_token(path: Path) -> Token | None:
+def _read_token(path: Path, ca: str | None = None) -> Token | None:
+    authority = Path(ca).absolute() if ca else _if_there(path.parent, CA_FILE)
     try:
-        return replace(Token.parse(path.read_text(encoding="ascii")), ca=_if_there(path.parent, CA_FILE))
+        return replace(Token.parse(path.read_text(encoding="ascii")), ca=authority)
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:

@@ -587,7 +587,9 @@ class TcpServer:
                     )
                     if not self._unknown:
                         return
-                    next(iter(self._unknown)).cancel()
+                    oldest = next(iter(self._unknown))
+                    del self._unknown[oldest]  # now, or the next connection would close the same one
+                    oldest.cancel()
                 with suppress(OSError):  # it may be gone already: then reading says so
                     who = _name(stream)
                     tune(stream, self._limits.silence_s)

@@ -22,6 +22,7 @@ from functools import cache, partial
 from hashlib import sha256
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
+from time import monotonic
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import trio
@@ -31,6 +32,8 @@ T = TypeVar("T")
 FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
 READ_BYTES = 64 << 10
+RETRY_S = 5.0
+"""Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 _UNKNOWN_ISSUER = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
 
@@ -127,24 +130,25 @@ Stream = trio.SocketStream | TlsStream
 
 class _Reloading(Generic[T]):
     """What `read` makes of some files. It is called again when one has changed. If that fails, the last result is used,
-    and `problem` says why. Only the first call raises `ValueError`."""
+    `problem` says why, and it is tried again after `RETRY_S`. Only the first call raises `ValueError`."""
 
     def __init__(self, paths: Sequence[Path], read: Callable[[], T]) -> None:
         self._paths = paths
         self._read = read
-        self._seen: list[tuple[int, int, int]] | None = None
+        self._seen: list[tuple[int, int, int]] = []
+        self._retry_at = 0.0
         self.problem = ""
         self._reload()
 
     def _reload(self) -> None:
         try:
             state = [(found.st_ino, found.st_ctime_ns, found.st_size) for found in map(Path.stat, self._paths)]
-            if state != self._seen:
-                self._seen = state
-                self._value, self.problem = self._read(), ""
+            if state != self._seen or monotonic() >= self._retry_at:
+                self._seen, self._retry_at = state, monotonic() + RETRY_S
+                self._value, self._retry_at, self.problem = self._read(), math.inf, ""
         except OSError as error:
-            self._seen = None  # it may work the next time
-            raise ValueError(f"{error.filename or self._paths[0]}: {error.strerror}") from error
+            self._seen = [] if isinstance(error, FileNotFoundError) else self._seen
+            raise ValueError(f"{error.filename}: {error.strerror}") from error
 
     def current(self) -> T:
         """The last good result."""
@@ -186,6 +190,7 @@ class Certificate:
 
 def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
     chain = _certificates_in(cert)
+    (key or cert).open("rb").close()  # the errors of OpenSSL do not name the file
     context = _context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
     try:

@@ -19,7 +19,7 @@ from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.redis_server import RedisServer, clients_of
 from shardkv.router import Routing, encode_routing
 from shardkv.server import Gate
@@ -37,7 +37,10 @@ class Cluster:
     Redis' clients are answered at two ports: by the group's own server, and by one that must ask it over the network.
     `access` has the tokens that both accept."""
 
-    def __init__(self, shards: int = 1) -> None:
+    def __init__(self, shards: int = 1, limits: ServerLimits | None = None) -> None:
+        self._limits = limits
+        self.queries = 0
+        """How often the controller was asked."""
         self.holding = False
         self.held: SimpleQueue[Request] = SimpleQueue()
         self.pages = 0
@@ -59,13 +62,15 @@ class Cluster:
             self.access = access = Access({token.verifier: Role.WRITE})
             self._token, self._scope = trio.lowlevel.current_trio_token(), nursery.cancel_scope
             group = await nursery.start(
-                TcpServer(bytes(16), 1, 0, self._from_network, access=access).serve, ("127.0.0.1", 0)
+                TcpServer(bytes(16), 1, 0, self._from_network, access=access, limits=self._limits).serve,
+                ("127.0.0.1", 0),
             )
             names = (":".join(map(str, group)),)
             routing = encode_routing(Routing(ShardConfig(1, (1,) * self._shards, {1: names}), None, {1: names}))
 
             def route(requests: Sequence[Request]) -> None:
                 for request in requests:
+                    self.queries += 1
                     request.reply([Code.OK, *routing])
 
             host, port = await nursery.start(TcpServer(bytes(16), 0, 0, route, access=access).serve, ("127.0.0.1", 0))

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from shardkv.client import Client, make_group_client
-from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RoundTrip
 from shardkv.kv_machine import KvMachine
 from shardkv.protocol import Code, Method
@@ -237,6 +237,21 @@ def test_a_caller_with_little_patience_does_not_ask_a_dead_peer_for_ever() -> No
                 await client.get("k", deadline_s=0.1)
                 return
         raise AssertionError("the other two peers lead, but nobody asks them")
+
+    simulate(body)
+
+
+def test_an_answer_after_a_lost_reply_keeps_its_meaning() -> None:
+    async def body(world: SimWorld) -> None:
+        def answer_the_second(requests: Sequence[Request]) -> None:
+            taken.extend(requests)
+            if len(taken) == 2:
+                taken[-1].reply([Code.NOT_A_NUMBER, "no number", 1])
+
+        taken: list[Request] = []
+        world.host("leader").serve(0, answer_the_second)
+        with pytest.raises(NotANumber):
+            await make_group_client(world.net.rpc(world.host("client")), ["leader"], world.rng("c")).add("key")
 
     simulate(body)
 

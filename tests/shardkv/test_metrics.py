@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import ExitStack
+from select import select
 from typing import Any
 
 import pytest
 import trio
+import trio.testing
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_metrics
 
-from shardkv.metrics import SHARDS_AT_ONCE, MetricsServer, reason_against
+from shardkv.metrics import CALLERS_MAX, SHARDS_AT_ONCE, MetricsServer, reason_against
 from shardkv.shards import ShardRecord, State
 
 STATUS: dict[str, Any] = {
@@ -96,6 +100,18 @@ async def test_who_says_nothing_keeps_no_monitor_out() -> None:
             for held in silent:
                 await held.aclose()
             nursery.cancel_scope.cancel()
+
+
+async def test_a_flood_of_silent_callers_is_closed(mock_clock: trio.testing.MockClock) -> None:
+    """The clock stands still, so no time-out closes them."""
+    async with trio.open_nursery() as nursery:
+        address = await nursery.start(MetricsServer(lambda: STATUS, lambda shards: []).serve, ("127.0.0.1", 0))
+        with ExitStack() as stack:
+            callers = [stack.enter_context(socket.create_connection(address)) for _ in range(100)]
+            await trio.testing.wait_all_tasks_blocked(0.1)
+            closed, _, _ = select(callers, [], [], 0)
+        nursery.cancel_scope.cancel()
+    assert len(callers) - len(closed) == CALLERS_MAX
 
 
 @pytest.mark.parametrize(

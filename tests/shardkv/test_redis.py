@@ -28,6 +28,7 @@ from shardkv.client import call_each, find_token
 from shardkv.errors import Unavailable
 from shardkv.protocol import MAX_STEPS, Code, DeleteStep, Transact
 from shardkv.raftlog.net.access import Role, token_id
+from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.redis_commands import (
     KEYS_TOGETHER,
     PATTERN_BYTES,
@@ -491,6 +492,21 @@ def test_a_command_goes_to_another_peer_with_the_token_of_its_user(shared: Clust
                 assert not isinstance(said(client, *command.split()), str), command
                 assert shared.last_token == token_id(token.verifier), command
     shared.access.grant({})
+
+
+def test_a_new_user_needs_no_controller_and_flushdb_fits_into_short_frames() -> None:
+    cluster, user = Cluster(limits=ServerLimits(frame_bytes_max=16 << 10)), new_token()
+    try:
+        cluster.access.grant({user.verifier: Role.WRITE})
+        with connected(cluster, OTHER) as client:
+            for number in range(100):
+                client.set(f"{number:300}", 1)
+        with connected(cluster, OTHER, password=user.text) as client:
+            queries = cluster.queries
+            assert client.exists(f"{0:300}") and cluster.queries == queries
+            assert client.flushdb() and client.dbsize() == 0
+    finally:
+        cluster.end()
 
 
 def logged_in(cluster: Cluster, data: bytes, *, known: bool = True) -> socket.socket:

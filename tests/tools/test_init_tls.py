@@ -18,9 +18,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 import shardkv
+from shardkv.client import _located, find_token
+from shardkv.raftlog.net.access import Token
+from shardkv.tools.cli.common import seeds_of
 from shardkv.tools.cli.main import cli
 from shardkv.tools.processes import child_environment, free_ports, serve_command
-from shardkv.tools.settings import certificate_files
+from shardkv.tools.settings import certificate_files, need_manifest
 from tests.raftlog.net.worlds import signed
 
 pytestmark = pytest.mark.process
@@ -103,6 +106,31 @@ def test_status_warns_before_a_certificate_expires_and_callers_check_the_authori
         assert "certificate is not accepted" in get.stderr
     refused = subprocess.run(serve_command(tmp_path / "server-0-0.toml"), capture_output=True, text=True, timeout=60)
     assert refused.returncode == 2 and "no key that fits" in refused.stderr and refused.stderr.count("\n") == 1
+
+
+def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2").exit_code == 0
+    text, ca, other = (tmp_path / "admin.token").read_text(), tmp_path / "ca.crt", tmp_path / "server-0-0.crt"
+
+    def authority(token: Token | None) -> Path | None:
+        assert token is not None
+        return token.ca
+
+    monkeypatch.setenv("SHARDKV_TOKEN", text)
+    assert authority(seeds_of(tmp_path, "127.0.0.1:1")[1]) == ca
+    monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))
+    assert authority(find_token()) == authority(find_token(text=text)) == ca
+    assert _located("127.0.0.1:1", {"ca": None})[1]["ca"] == ca
+    monkeypatch.setenv("SHARDKV_CA", str(other))
+    assert authority(find_token()) == authority(need_manifest(tmp_path).token) == other
+    assert authority(find_token(ca=ca)) == ca and authority(find_token(ca="")) is None
+
+
+def test_init_overwrites_no_key(tmp_path: Path) -> None:
+    (tmp_path / "ca.key").write_text("mine")
+    refused = command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
+    assert refused.exit_code == 2 and "ca.key exists already" in refused.stderr
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
 
 
 def test_an_insecure_cluster_makes_insecure_tokens(tmp_path: Path) -> None:

@@ -203,7 +203,7 @@ def place_options(command: F) -> F:
     return dir_option(command)
 
 
-def _token(folder: Path | None) -> Token | None:
+def _token(folder: Path) -> Token | None:
     from shardkv.client import find_token
 
     try:
@@ -224,7 +224,7 @@ def seeds_of(folder: Path, connect: str | None) -> tuple[bytes, Token | None, tu
             addresses = tuple(address_text(parse_address(text.strip())) for text in connect.split(","))
         except ValueError as error:
             fail(f"--connect: {error}", USAGE)
-        return b"", _token(None), addresses
+        return b"", _token(folder), addresses
     with one_line_errors():
         manifest = need_manifest(folder)
         if manifest.local and not any(is_locked(folder / "run" / f"{name}.pid") for name in manifest.names()):

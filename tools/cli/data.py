@@ -60,7 +60,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
         controllers = known if connect is None else await controllers_at(cluster, token, known)
         options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": cluster}
         if token is not None:
-            options["token"], options["ca"] = token.text, token.ca
+            options["token"], options["ca"] = token.text, token.ca or ""
         async with shardkv.connect(controllers, **options) as kv:
             return await work(kv)
 

@@ -58,6 +58,7 @@ def init(
     """
     from shardkv.raftlog.net.address import is_loopback, parse_address
     from shardkv.tools.settings import (
+        CA_FILE,
         FILE,
         GroupSpec,
         Manifest,
@@ -95,6 +96,12 @@ def init(
         folder.mkdir(parents=True, exist_ok=True)
         if (folder / FILE).exists():
             fail(f"{folder / FILE} exists already: a cluster is made once; use another --out", USAGE)
+        for name in (*certificates, CA_FILE):
+            if (folder / name).exists():
+                fail(
+                    f"{folder / name} exists already: use another --out, and put your own certificates there later",
+                    USAGE,
+                )
         for name, text in certificates.items():
             write_durably(folder / name, text, secret=True)
         for gid in manifest.groups:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import socket
 import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -429,6 +430,18 @@ async def test_who_says_nothing_keeps_nobody_out() -> None:
         await ended(held[2])
         await ended(await dial(world))  # all others are clients and peers
         assert world.servers[0].connections == 3
+
+
+async def test_each_connection_of_a_flood_closes_another_one() -> None:
+    """Those that came right after each other closed the same one, so there were more and more."""
+    async with port(ServerLimits(clients_max=2, connections_max=3, handshake_s=10 * LIMIT_S)) as (world, _, _):
+        for _ in range(100):  # without a pause for the server
+            world.stack.enter_context(socket.create_connection(world.addresses[0]))
+        server = world.servers[0]
+        while server.counts.cut["connections"] < 97:
+            await trio.sleep(0.01)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        assert server.connections <= 3
 
 
 async def test_requests_that_never_become_whole_take_no_memory_for_ever() -> None:

@@ -14,7 +14,7 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives import serialization
 
-from shardkv.raftlog.net import tcp_server
+from shardkv.raftlog.net import tcp_server, tls
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import CallFailed, Untrusted
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
@@ -228,6 +228,19 @@ async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_to
             with pytest.raises(OSError, match="No such file"):
                 await shown(address, tmp_path / "missing")
             nursery.cancel_scope.cancel()
+
+
+def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new certificate is not valid yet if this machine's clock is behind."""
+    clock, reads = [0.0], iter(["1", "not yet", "2"])
+    monkeypatch.setattr(tls, "monotonic", lambda: clock[0])
+    (tmp_path / "file").write_text("old")
+    files = tls._Reloading([tmp_path / "file"], lambda: int(next(reads)))
+    (tmp_path / "file").write_text("renewed")
+    assert files.current() == files.current() == 1 and "not yet" in files.problem
+    for _ in range(2):
+        clock[0] += tls.RETRY_S
+        assert files.current() == 2 and not files.problem
 
 
 @pytest.mark.parametrize("year", [1999, 2001, 2049, 2050, 9999])
