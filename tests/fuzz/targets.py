@@ -248,7 +248,10 @@ def _export_example() -> bytes:
 
 
 def _frame_examples() -> list[bytes]:
-    hello, welcome = frames.Hello(frames.Kind.CLIENT, bytes(16), 1), frames.Welcome()
+    hello, welcome = (
+        frames.Hello(frames.Kind.CLIENT, bytes(16), 1),
+        frames.Welcome(limits=frames.FrameLimits(1 << 16, 9)),
+    )
     messages = (Heartbeat(1, 1), RequestVote(3, LogId(2, 7), True, False), AppendEntries(2, LogId(2, 6), (ENTRY,), 5))
     bodies = (
         hello.encode(),
