@@ -5,10 +5,14 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from shardkv.tools.cli.common import USAGE, fail, json_option, one_line_errors, put_out
+
+if TYPE_CHECKING:
+    from shardkv.tools.settings import Manifest
 
 
 @click.command()
@@ -57,17 +61,7 @@ def init(
     JSON keys: cluster, files [path].
     """
     from shardkv.raftlog.net.address import is_loopback, parse_address
-    from shardkv.tools.settings import (
-        CA_FILE,
-        FILE,
-        GroupSpec,
-        Manifest,
-        new_cluster_id,
-        new_token,
-        operators_token,
-        write_manifest,
-    )
-    from shardkv.tools.toml_file import write_durably
+    from shardkv.tools.settings import FILE, GroupSpec, Manifest, new_cluster_id, new_token, operators_token
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
@@ -91,27 +85,31 @@ def init(
         token=replace(operators_token(), encrypt=encrypt),
     )
     far = not all(is_loopback(parse_address(address)[0]) for address in everywhere)
-    certificates = _certificates(manifest.names()) if tls or (far and not insecure) else {}
+    _write(folder, manifest, _certificates(manifest.names()) if tls or (far and not insecure) else {})
+    files = [str(folder / f"{name}.toml") for name in manifest.names()]
+    if as_json:
+        put_out({"cluster": manifest.cluster.hex(), "files": files})
+    else:
+        click.echo("\n".join([*files, str(folder / FILE)]))
+
+
+def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
+    """Write all files of a new cluster. It overwrites no certificate and no key."""
+    from shardkv.tools.settings import CA_FILE, FILE, write_manifest
+    from shardkv.tools.toml_file import write_durably
+
     with one_line_errors():
         folder.mkdir(parents=True, exist_ok=True)
         if (folder / FILE).exists():
             fail(f"{folder / FILE} exists already: a cluster is made once; use another --out", USAGE)
         for name in (*certificates, CA_FILE):
             if (folder / name).exists():
-                fail(
-                    f"{folder / name} exists already: use another --out, and put your own certificates there later",
-                    USAGE,
-                )
+                fail(f"{folder / name} exists already: use another --out, and put your own files there later", USAGE)
         for name, text in certificates.items():
             write_durably(folder / name, text, secret=True)
         for gid in manifest.groups:
             manifest.write_settings(folder, gid)
         write_manifest(folder, manifest)
-    files = [str(folder / f"{name}.toml") for name in manifest.names()]
-    if as_json:
-        put_out({"cluster": manifest.cluster.hex(), "files": files})
-    else:
-        click.echo("\n".join([*files, str(folder / FILE)]))
 
 
 def _certificates(names: list[str]) -> dict[str, str]:
