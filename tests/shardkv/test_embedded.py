@@ -17,8 +17,10 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv import txn
+from shardkv.client import Client
 from shardkv.embedded import FolderServer
 from shardkv.store.failpoints import arm, disarm_all
+from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli
 from tests.shardkv.test_background import awaited, blocked, check_calls, from_everywhere
 
@@ -109,6 +111,26 @@ def test_the_shell_reads_and_writes_a_folder(tmp_path: Path) -> None:
     assert watching.returncode == 130
     with shardkv.open_sync(tmp_path) as kv:
         assert 90 < (kv.ttl("k") or 0) <= 100
+
+
+def test_ctrl_c_ends_a_command_of_the_shell_only_where_it_waits(tmp_path: Path) -> None:
+    """Once it came in the middle of `trio.Event.wait`, and `shardkv watch` ended with an internal error of Trio."""
+    steps = []
+
+    async def work(kv: Client) -> None:
+        signal.raise_signal(signal.SIGINT)
+        steps.append("went on")
+        await trio.sleep(60)
+
+    with shardkv.open_sync(tmp_path) as kv:
+        kv.put("k", b"")
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            with_client(tmp_path, None, None, work)
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert steps == ["went on"]
 
 
 def test_the_folder_of_something_else_is_refused(tmp_path: Path) -> None:

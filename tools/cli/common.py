@@ -86,12 +86,13 @@ def _words(error: BaseException) -> str:
     return str(error)
 
 
-def run(work: Callable[[], Awaitable[T]]) -> T:
-    """Run `work` in an event loop; its errors end the command."""
+def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
+    """Run `work` in an event loop; its errors end the command. If it never `blocks` for long, Ctrl-C waits for its next
+    `await`. That is safer: in the middle of Trio's own code, Ctrl-C can cause an internal error."""
     import trio
 
     with one_line_errors():
-        return trio.run(work)
+        return trio.run(work, restrict_keyboard_interrupt_to_checkpoints=not blocks)
     raise AssertionError("one_line_errors lets nothing end the block early")
 
 

@@ -50,7 +50,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
             async with shardkv.open(folder, deadline_s=deadline or DEADLINE_S) as kv:
                 return await work(kv)
 
-        return run(here)
+        return run(here, blocks=False)
     cluster, token, known = seeds_of(folder, connect)
 
     async def go() -> T:
@@ -64,7 +64,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
         async with shardkv.connect(controllers, **options) as kv:
             return await work(kv)
 
-    return run(go)
+    return run(go, blocks=False)
 
 
 @click.command()
