@@ -204,7 +204,7 @@ def place_options(command: F) -> F:
     return dir_option(command)
 
 
-def _token(folder: Path) -> Token | None:
+def _token(folder: Path | None) -> Token | None:
     from shardkv.client import find_token
 
     try:
@@ -213,9 +213,9 @@ def _token(folder: Path) -> Token | None:
         fail(str(error), USAGE)
 
 
-def seeds_of(folder: Path, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:
+def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:
     """The cluster's id (b"" if it is not known), the token to use, and the controllers' addresses, as told or as the
-    cluster's directory has them."""
+    cluster's directory has them. `folder` may be None only with `connect`."""
     from shardkv.raftlog.net.address import address_text, parse_address
     from shardkv.tools.processes import is_locked
     from shardkv.tools.settings import need_manifest
@@ -226,6 +226,7 @@ def seeds_of(folder: Path, connect: str | None) -> tuple[bytes, Token | None, tu
         except ValueError as error:
             fail(f"--connect: {error}", USAGE)
         return b"", _token(folder), addresses
+    assert folder is not None
     with one_line_errors():
         manifest = need_manifest(folder)
         if manifest.local and not any(is_locked(folder / "run" / f"{name}.pid") for name in manifest.names()):

@@ -134,7 +134,7 @@ def _running_peers(connect: str) -> list[Path]:
     from shardkv.tools.cli.common import run, seeds_of
     from shardkv.tools.peer_calls import controller_client, network
 
-    cluster, token, controllers = seeds_of(Path(), connect)
+    cluster, token, controllers = seeds_of(None, connect)
 
     async def ask() -> list[Path]:
         async with network(cluster, token) as rpc:
