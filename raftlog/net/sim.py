@@ -84,6 +84,8 @@ class SimHost:
         """The role of its calls."""
         self.sinks: dict[tuple[int, int], EnvelopeSink] = {}
         self.requests: RequestSink | None = None
+        self.resume_request: Callable[[Callable[[], None]], None] = lambda again: again()
+        """Continues a postponed request. A server sets this to handle errors as it does for new requests."""
         self.gid: int | None = None
         self.received = 0
         self.sent = 0
@@ -496,7 +498,7 @@ class _Call:
 
         def go_on(again: Callable[[], None]) -> None:
             if server.alive and not server.hold(lambda: go_on(again)):
-                again()
+                server.resume_request(again)
 
         def postpone(again: Callable[[], None]) -> bool:
             share = net.conditions_of(self.address, source).slow_reader

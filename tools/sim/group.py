@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 
@@ -33,6 +33,8 @@ from shardkv.tools.cuts import Hosts
 from shardkv.tools.sim.client import GroupClient, answer_commands
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.world import SimWorld
+
+T = TypeVar("T")
 
 
 def server_name(gid: int, peer: int) -> str:
@@ -275,6 +277,7 @@ class SimGroup:
             host.serve(self.gid, Gate(self._guarded(_tells_disk_ids(forming, turn), fatal), needs_of(self.gid)))
         else:
             host.serve(self.gid, self._guarded(partial(answer_commands, node), fatal))
+        host.resume_request = self._guarded(lambda again: again(), fatal)
         alive = SimPeer(host, node, machine, server, log, state, trio.CancelScope(), fatal)
         alive.tasks += [] if forming.disk_ids.formed else [forming.run]
         alive.tasks += [] if server is None else [server.watchers.run]
@@ -367,16 +370,14 @@ class SimGroup:
             if peer.host.alive:  # the last step of a dead peer reaches nothing, so it may fail
                 peer.died(leaves(errors)[0])
 
-    def _guarded(
-        self, sink: Callable[[Sequence[Request]], None], fatal: Callable[[BaseException], None]
-    ) -> Callable[[Sequence[Request]], None]:
-        def on_requests(requests: Sequence[Request]) -> None:
+    def _guarded(self, work: Callable[[T], None], fatal: Callable[[BaseException], None]) -> Callable[[T], None]:
+        def guarded(argument: T) -> None:
             try:
-                sink(requests)
+                work(argument)
             except StoreError as error:
                 fatal(error)
 
-        return on_requests
+        return guarded
 
     def crash(self, *peers: int) -> None:
         """Crash these peers, or without arguments all. What was not on disk is lost. Raises `ValueError` for a peer that the

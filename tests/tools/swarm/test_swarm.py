@@ -205,6 +205,11 @@ def test_the_page_of_a_campaign_counts_each_seed_once_and_claims_no_fault_that_w
         campaign_page(map(json.dumps, rows))
 
 
+def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() -> None:
+    outcome = play(111573)
+    assert outcome.verdict == "passed", outcome.text
+
+
 @pytest.mark.parametrize("seed", [106626, 107408])
 def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
     """106626: the operator's cancel is refused at first. 107408: a peer with a small disk must apply its own log."""
