@@ -53,7 +53,7 @@ class Scene:
 
     async def prepare_move(self) -> tuple[int, int] | None:
         """A shard that has a row, and a group that it can move to. None if there is no such group."""
-        config, _ = await self.controller.current()
+        config = (await self.controller.init_controller()).current  # a dead controller's change may have come late
         shard = shard_of(b"drill", len(config.shards))
         targets = [gid for gid in self.alive if gid in config.groups and gid != config.shards[shard]]
         if not targets:
