@@ -19,7 +19,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 PAGE = CHECKOUT / "docs" / "planted-bugs.md"
 
 SAMPLE = 5
-"""So many seeds, from 0 on, are played with every bug."""
+"""So many seeds, from 0 on, are played with a bug that may have a turn in CI."""
 CI_CAUGHT, CI_BUGS, CI_SEEDS = 3, 3, range(30)
 """See `for_ci`."""
 
@@ -35,10 +35,11 @@ class NotCommitted(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """What the table says of a bug. `caught` is how many seeds of the sample found it; `seed` one that did, or None."""
+    """What the table says of a bug. `caught` is how many seeds of the sample found it, None if the sample was not
+    played. `seed` is one that found it, or None."""
 
     found_by: str
-    caught: int
+    caught: int | None
     seed: int | None
     cpu_s: float
     commit: str
@@ -51,8 +52,12 @@ def read(page: str) -> dict[str, Row]:
         cells = [cell.strip() for cell in line.strip("|").split("|")]
         if line.startswith("| `") and len(cells) == 8:
             name, _, _, found_by, caught, seed, cpu_s, at = cells
-            found[name.strip("`")] = Row(found_by, int(caught), int(seed) if seed else None, float(cpu_s), at)
+            found[name.strip("`")] = Row(found_by, _number(caught), _number(seed), float(cpu_s), at)
     return found
+
+
+def _number(cell: str) -> int | None:
+    return int(cell) if cell else None
 
 
 def write(page: str, rows: Mapping[str, Row]) -> str:
@@ -66,7 +71,7 @@ def write(page: str, rows: Mapping[str, Row]) -> str:
                 mutant.source,
                 mutant.why,
                 row.found_by,
-                row.caught,
+                "" if row.caught is None else row.caught,
                 seed,
                 f"{row.cpu_s:.0f}",
                 row.commit,
@@ -84,18 +89,22 @@ def renew(names: Iterable[str], jobs: int, tell: Callable[[str], None]) -> None:
     rows = read(PAGE.read_text(encoding="utf-8"))
     due = [name for name in names if name not in rows or rows[name].commit != at]
     due.sort(key=lambda name: _known(rows, name))  # first those that are soon found
+    samples = {name: SAMPLE if name not in rows or _is_common(rows[name]) else 0 for name in due}
     with ThreadPoolExecutor(jobs) as pool:
-        running = [pool.submit(hunt, name, seeds_to_play(_known(rows, name)), sample=SAMPLE) for name in due]
+        running = [
+            pool.submit(hunt, name, seeds_to_play(_known(rows, name), samples[name]), sample=samples[name])
+            for name in due
+        ]
         for done in as_completed(running):
             found = done.result()
-            rows[found.name] = row = _row(found, at)
+            rows[found.name] = row = _row(found, at, sampled=samples[found.name] > 0)
             PAGE.write_text(write(PAGE.read_text(encoding="utf-8"), rows), encoding="utf-8")
-            tell(f"{found.name}: {row.found_by}, {found.caught} of {SAMPLE}, seed {row.seed}, {found.cpu_s:.0f} CPU s")
+            tell(f"{found.name}: {row.found_by}, seed {row.seed}, {found.cpu_s:.0f} CPU s")
 
 
-def seeds_to_play(known: int) -> list[int]:
+def seeds_to_play(known: int, sample: int = SAMPLE) -> list[int]:
     """The sample, then the seed that found it last, then all others."""
-    first = [*range(SAMPLE), *range(known, min(known + 1, SEEDS))]
+    first = [*range(sample), *range(known, min(known + 1, SEEDS))]
     return list(dict.fromkeys([*first, *range(SEEDS)]))
 
 
@@ -104,9 +113,13 @@ def _known(rows: Mapping[str, Row], name: str) -> int:
     return SEEDS if seed is None else seed
 
 
-def _row(found: Hunt, at: str) -> Row:
+def _is_common(row: Row) -> bool:
+    return row.caught is not None and row.caught >= CI_CAUGHT
+
+
+def _row(found: Hunt, at: str, *, sampled: bool) -> Row:
     by = found.check.split(": ")[-1] if found.found else f"**not found in {found.seeds} seeds**"
-    return Row(by, found.caught, found.seed if found.found else None, found.cpu_s, at)
+    return Row(by, found.caught if sampled else None, found.seed if found.found else None, found.cpu_s, at)
 
 
 def _commit() -> str:
@@ -135,7 +148,7 @@ def for_ci() -> list[str]:
     except NotCommitted:
         commit = "0"  # not a clone: the same ones each time
     rows = read(PAGE.read_text(encoding="utf-8"))
-    return chosen([name for name in MUTANTS if name in rows and rows[name].caught >= CI_CAUGHT], commit)
+    return chosen([name for name in MUTANTS if name in rows and _is_common(rows[name])], commit)
 
 
 def chosen(common: list[str], commit: str) -> list[str]:

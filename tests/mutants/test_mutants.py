@@ -70,13 +70,17 @@ def test_the_table_is_its_own_record_and_keeps_the_text_around_it() -> None:
         f"# Title\n\n{table.HEAD}\nAfter.\n", {second: table.Row("Broken", 3, 41, 12.0, "abc, 2026-01-02")}
     )
     assert table.read(page) == {second: table.Row("Broken", 3, 41, 12.0, "abc, 2026-01-02")}
-    both = table.write(page, {first: table.Row("**no**", 0, None, 600.0, "abc, 2026-01-02"), **table.read(page)})
-    assert list(table.read(both)) == [first, second] and table.read(both)[first].seed is None
+    both = table.write(page, {first: table.Row("**no**", None, None, 600.0, "abc, 2026-01-02"), **table.read(page)})
+    assert (
+        list(table.read(both)) == [first, second]
+        and table.read(both)[first].seed is table.read(both)[first].caught is None
+    )
     assert both.startswith("# Title\n\n| planted bug ") and both.endswith("|\n\nAfter.\n")
 
 
 def test_the_last_seed_that_found_a_bug_is_tried_right_after_the_sample() -> None:
     assert table.seeds_to_play(41)[:7] == [*range(5), 41, 5] and table.seeds_to_play(3) == list(range(300))
+    assert table.seeds_to_play(41, sample=0)[:2] == [41, 0]
     assert sorted(table.seeds_to_play(41)) == table.seeds_to_play(300) == list(range(300))
 
 
