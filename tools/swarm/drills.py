@@ -16,6 +16,8 @@ import trio
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller, server_names
 from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
+from shardkv.kv_machine import VersionedMachine
+from shardkv.shards import State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger
@@ -128,7 +130,42 @@ async def restore_beside(scene: Scene) -> bool:
     return True
 
 
-DRILLS: dict[str, Callable[[Scene], Awaitable[bool]]] = {
+async def switch_a_source_off(scene: Scene) -> bool:
+    """A group is switched off before it has deleted a shard that has moved away. Then the shard moves again, and the
+    second group must delete it."""
+    config = (await scene.controller.init_controller()).current
+    shard = scene.rng.randrange(len(config.shards))
+    others = [gid for gid in scene.alive if gid in config.groups and gid != config.shards[shard]]
+    if len(others) < 2 or config.shards[shard] not in scene.alive:
+        return False
+    source, second = scene.cluster.group(config.shards[shard]), scene.cluster.group(others[0])
+    up = sorted(source.peers)
+
+    def second_has(state: State) -> bool:
+        return any(
+            isinstance(peer.machine, VersionedMachine) and peer.machine.record(peer.node.view, shard).state is state
+            for peer in second.peers.values()
+        )
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scene.controller.move, shard, second.gid)
+        await second.world.until(lambda: second_has(State.SERVING), 0.001)
+        source.crash()
+    await scene.controller.move(shard, others[1])
+    while second_has(State.FROZEN):
+        with suppress(KvError):
+            await scene.controller.clean()
+        await trio.sleep(0.1)
+    source.start(*up)
+    return True
+
+
+Drill = Callable[[Scene], Awaitable[bool]]
+
+THREE_GROUPS: dict[str, Drill] = {"a source is switched off before it has deleted": switch_a_source_off}
+"""These need three groups. Few worlds have them, so all of those get one if they have no other drill."""
+
+DRILLS: dict[str, Drill] = {
     "a shard is copied with wrong pages": copy_wrong_pages,
     "a waiting change is cancelled": cancel_a_waiting_change,
     "a restored cluster runs beside the old one": restore_beside,

@@ -38,7 +38,7 @@ from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate, sub_rng
 from shardkv.tools.swarm.changes import Changer
 from shardkv.tools.swarm.clients import Liar, SwarmClient, crowd, key_name, value_of
-from shardkv.tools.swarm.drills import DRILLS, Scene
+from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.swarm.nemesis import Nemesis
@@ -308,14 +308,15 @@ class Run:
     async def _drill(self) -> None:
         """Some worlds end with a drill. Those in which a disk may be nearly full do not."""
         rng = self.world.rng("drill")
-        if self.shape.returning or self.shape.full_leaders or rng.random() >= DRILL_SHARE:
+        drills = DRILLS if rng.random() < DRILL_SHARE else THREE_GROUPS if self.shape.groups >= 3 else {}
+        if self.shape.returning or self.shape.full_leaders or not drills:
             return
-        name = rng.choice(list(DRILLS))
+        name = rng.choice(list(drills))
         alive = sorted(self.cluster.groups.keys() - self.nemesis.gone)
         scene = Scene(self.cluster, self.cluster.controller().controller, self.ledger, alive, rng)
 
         async def drill() -> None:
-            if await DRILLS[name](scene):
+            if await drills[name](scene):
                 self.nemesis.mark(name)
 
         await self._in_time(name, drill)
