@@ -238,12 +238,7 @@ class SimGroup:
         if empty or peer in self.damaged:
             state_disk = self._empty_state(peer, machine)
 
-        def fatal(error: BaseException) -> None:
-            if isinstance(error, CorruptRecord):
-                self.damaged.add(peer)
-            self.died.append((peer, error))
-            self.crash(peer)
-
+        fatal = partial(self._die, peer)
         clock = world.clock(name)
         log = world.writer(host, "log", log_disk, fatal)
         initial, state_disk = self._recovered(peer, machine, log.engine, state_disk)
@@ -285,6 +280,12 @@ class SimGroup:
         world.nursery.start_soon(self._run, alive)
         if self.service is not None:
             self.service(self, peer, alive)
+
+    def _die(self, peer: int, error: BaseException) -> None:
+        if isinstance(error, CorruptRecord):
+            self.damaged.add(peer)
+        self.died.append((peer, error))
+        self.crash(peer)
 
     def _fill_log(self, disk: MemoryDisk, peer: int, *, forming: bool) -> None:
         disk_id = self.world.rng("disk_id", self.names[peer], self.world.now()).getrandbits(32)
