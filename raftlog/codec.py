@@ -232,10 +232,11 @@ def pack_entry(entry: Entry) -> list[Any]:
 
 
 _KINDS = {int(kind): kind for kind in EntryKind}
+_MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 
 
 def unpack_entry(value: Any) -> Entry:
-    """Decode an entry. Raises `CodecError`, also if its data is too long."""
+    """Decode an entry. Raises `CodecError`, also if its data is too long, or should be a membership and is none."""
     term, index, kind, version, time_ms, data = array(value, 6)
     for number in (term, index, version, time_ms):
         if type(number) is not int or not 0 <= number < MAX_INT:
@@ -244,6 +245,8 @@ def unpack_entry(value: Any) -> Entry:
         raise CodecError(f"unknown kind of entry: {shown(kind)}")
     if len(_bytes(data)) > MAX_ENTRY_BYTES:
         raise CodecError(f"an entry has {len(data)} bytes; at most {MAX_ENTRY_BYTES} are allowed")
+    if kind == _MEMBERSHIP:
+        unpack_membership(loads(data))
     return Entry(LogId(term, index), _KINDS[kind], data, time_ms, version)
 
 

@@ -35,7 +35,6 @@ from dataclasses import dataclass, replace
 
 from shardkv.raftlog.codec import (
     CodecError,
-    array,
     dumps,
     loads,
     unpack_entry,
@@ -48,6 +47,7 @@ from shardkv.raftlog.storage import (
     StateLost,
     hard_copies,
     index_key,
+    journal_record,
     read_applied,
     read_base,
     read_boot,
@@ -83,11 +83,11 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
     notes: list[str] = []
     try:
         initial = _initial_state(log, applied)
-    except (CorruptLog, CorruptRecord, CodecError) as problem:
+    except (CorruptLog, CorruptRecord) as problem:
         notes = _repair(log, applied, problem)
         try:
             initial = _initial_state(log, applied)
-        except (CorruptRecord, CodecError) as error:
+        except CorruptRecord as error:
             raise CorruptLog(f"log/ cannot be repaired: {error}") from error
     with log.read() as txn:
         clean = _ended_well(txn)
@@ -112,7 +112,7 @@ def _stored_state(state: Engine) -> tuple[LogId, Membership]:
             read_slot(txn)
             read_time(txn)
             return read_applied(txn)[:2]
-    except (CorruptLog, CorruptRecord, CodecError) as error:
+    except (CorruptLog, CorruptRecord) as error:
         raise StateLost(f"state/ cannot be used: {error}") from error
 
 
@@ -155,8 +155,8 @@ def _ended_well(txn: ReadTxn) -> bool:
     """The peer stopped in good order, or never ran: the journal's last line says "stop", or there is none."""
     try:
         last = txn.last("journal", index_key(1))
-        return last is None or array(loads(last[1]), 5)[2] == "stop"
-    except (CorruptRecord, CodecError):
+        return last is None or journal_record(*last).name == "stop"
+    except CorruptRecord:
         return False
 
 
@@ -256,7 +256,7 @@ def _read_entries(txn: ReadTxn, applied: Base | None) -> _Entries:
     found = _Entries({}, [], 0)
     try:
         floor = read_base(txn)[0].index + 1
-    except (StoreError, CodecError):
+    except StoreError:
         floor = 0 if applied is None else applied[0].index
     start: bytes | None = index_key(floor)
     while start is not None:
@@ -292,12 +292,12 @@ def _base(txn: WriteTxn, found: _Entries, applied: Base | None) -> Base:
     """Choose the log's new base."""
     try:
         intent, torn = read_intent(txn), False
-    except (StoreError, CodecError):
+    except StoreError:
         intent, torn = None, True
     txn.delete("meta", b"intent")
     try:
         base: Base | None = read_base(txn)
-    except (StoreError, CodecError):
+    except StoreError:
         base = None
     if applied is None:
         return _base_without_state(base)

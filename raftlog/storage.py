@@ -38,12 +38,13 @@ read, and written in the present format at the first start.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 from shardkv.raftlog.codec import (
+    MAX_INT,
     CodecError,
     array,
     dumps,
@@ -61,6 +62,8 @@ from shardkv.raftlog.state import Save
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
 from shardkv.store.stamp import owner_of
+
+T = TypeVar("T")
 
 LOG_TABLES = ("meta", "entries", "journal")
 """The tables of log/."""
@@ -136,14 +139,33 @@ def fill_state(txn: WriteTxn) -> None:
 # --- reading and writing single records --------------------------------------------------------------------------
 
 
-def _read(txn: ReadTxn, key: bytes) -> Any:
+def _read(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
+    """A record of the table meta. Raises `CorruptLog` if it is missing, and `CorruptRecord`."""
     payload = txn.get("meta", key)
     if payload is None:
         raise CorruptLog(f"record meta/{key.decode()} is missing")
     try:
-        return loads(payload)
+        return unpack(loads(payload))
     except CodecError as error:
         raise CorruptRecord("meta", key, str(error)) from error
+
+
+def _unpack_number(value: Any) -> int:
+    if type(value) is not int or not 0 <= value < MAX_INT:
+        raise CodecError(f"not a number: {value!r:.40}")
+    return value
+
+
+def _unpack_position(value: Any) -> tuple[LogId, Membership]:
+    at, membership = array(value, 2)
+    return unpack_log_id(at), unpack_membership(membership)
+
+
+def _unpack_applied(value: Any) -> tuple[LogId, Membership, bytes]:
+    at, membership, state_hash = array(value, 3)
+    if type(state_hash) is not bytes:
+        raise CodecError(f"not a hash: {state_hash!r:.40}")
+    return unpack_log_id(at), unpack_membership(membership), state_hash
 
 
 def write_hard(txn: WriteTxn, hard: HardState) -> None:
@@ -196,16 +218,12 @@ def write_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
 
 def read_base(txn: ReadTxn) -> tuple[LogId, Membership]:
     """The position of the last compacted entry, and the membership there."""
-    base, membership = array(_read(txn, b"base"), 2)
-    return unpack_log_id(base), unpack_membership(membership)
+    return _read(txn, b"base", _unpack_position)
 
 
 def read_boot(txn: ReadTxn) -> int:
     """How often the peer has started."""
-    boot = _read(txn, b"boot")
-    if type(boot) is not int:
-        raise CorruptRecord("meta", b"boot", f"not a number: {boot!r:.40}")
-    return boot
+    return _read(txn, b"boot", _unpack_number)
 
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
@@ -215,8 +233,7 @@ def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_h
 
 def read_applied(txn: ReadTxn) -> tuple[LogId, Membership, bytes]:
     """The applied position, and the membership and the state's hash there."""
-    applied, membership, state_hash = array(_read(txn, b"applied"), 3)
-    return unpack_log_id(applied), unpack_membership(membership), bytes(state_hash)
+    return _read(txn, b"applied", _unpack_applied)
 
 
 def write_time(txn: WriteTxn, time_ms: int) -> None:
@@ -226,27 +243,20 @@ def write_time(txn: WriteTxn, time_ms: int) -> None:
 
 def read_time(txn: ReadTxn) -> int:
     """The group's time at the applied position; 0 if it is not known."""
-    payload = txn.get("meta", b"time")
-    time_ms = 0 if payload is None else loads(payload)
-    if type(time_ms) is not int:
-        raise CorruptRecord("meta", b"time", f"not a number: {time_ms!r:.40}")
-    return time_ms
+    return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
 
 
 def read_slot(txn: ReadTxn) -> int:
     """Which slot of tables is live."""
-    slot = _read(txn, b"slot")
+    slot = _read(txn, b"slot", _unpack_number)
     if slot not in (0, 1):
         raise CorruptRecord("meta", b"slot", f"neither 0 nor 1: {slot!r:.40}")
-    return int(slot)
+    return slot
 
 
 def read_intent(txn: ReadTxn) -> tuple[LogId, Membership] | None:
     """The snapshot that was being installed; None if there was none."""
-    if txn.get("meta", b"intent") is None:
-        return None
-    at, membership = array(_read(txn, b"intent"), 2)
-    return unpack_log_id(at), unpack_membership(membership)
+    return None if txn.get("meta", b"intent") is None else _read(txn, b"intent", _unpack_position)
 
 
 def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None) -> Iterator[Entry]:
@@ -286,12 +296,20 @@ def read_batch(txn: ReadTxn, first: int, entries_max: int, bytes_max: int) -> tu
 def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
     """The journal, oldest line first."""
     for key, payload in txn.scan("journal", index_key(1)):
-        try:
-            row = array(loads(payload))
-            time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
-        except CodecError as error:
-            raise CorruptRecord("journal", key, str(error)) from error
-        yield JournalRecord(time_ms, boot, name, term, peer, owner)
+        yield journal_record(key, payload)
+
+
+def journal_record(key: bytes, payload: bytes) -> JournalRecord:
+    """Decode a line of the journal. Raises `CorruptRecord`."""
+    try:
+        row = array(loads(payload))
+        time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
+        if type(name) is not str:
+            raise CodecError(f"not a name: {name!r:.40}")
+        peer, owner = (None if number is None else _unpack_number(number) for number in (peer, owner))
+        return JournalRecord(_unpack_number(time_ms), _unpack_number(boot), name, _unpack_number(term), peer, owner)
+    except CodecError as error:
+        raise CorruptRecord("journal", key, str(error)) from error
 
 
 # --- transactions ------------------------------------------------------------------------------------------------

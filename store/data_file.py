@@ -189,10 +189,10 @@ def _meta(file: BinaryIO, slot: int, page_bytes: int) -> Meta:
 
 
 def _read(file: BinaryIO, at: int, length: int) -> bytes:
-    if not 0 <= at < 1 << 62:
-        raise _Wrong(f"byte {at} cannot exist")
-    file.seek(at)
-    return file.read(length)
+    """The bytes at this place, as far as the file has them. Both numbers come from the file, so they may be anything."""
+    size = os.fstat(file.fileno()).st_size
+    file.seek(min(at, size))
+    return file.read(max(0, min(length, size - at)))
 
 
 def _check(file: BinaryIO, metas: list[Meta], failed: int | None) -> None:

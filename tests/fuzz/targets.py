@@ -6,6 +6,7 @@ A target must read its input or raise the error that its callers expect; anythin
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from contextlib import suppress
 from io import BytesIO
@@ -50,13 +51,19 @@ from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, enc
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
 from shardkv.raftlog.net import frames
 from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.tls import _expires_s
+from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.snapshot import unpack_chunk
+from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.redis_commands import SCRIPTS, RedisError, answers, glob, joined, key_commands
 from shardkv.redis_protocol import COMMAND_BYTES, CommandReader, encode
 from shardkv.router import Routing, decode_routing, encode_routing
+from shardkv.store.data_file import check_pages, verify_pages
+from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.stamp import Stamp
+from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tokens import checked_grants
 from shardkv.tools.checker.history import BadHistory, Op, read_history, to_line
 from shardkv.tools.checker.jepsen import read_jepsen
@@ -68,7 +75,7 @@ from shardkv.tools.toml_file import SettingsError
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
 AT = AppliedAt(LogId(1, 1), 1000)
 NEXT = b"\xff\xfe"
-"""Stands between two calls for a state machine."""
+"""Stands between two calls for a state machine, and between two records."""
 READS: dict[Method, list[Any]] = {
     Method.GET: [b"key"],
     Method.GET_MANY: [[b"key", b"other"]],
@@ -84,6 +91,22 @@ TRANSACTION = Transact(
     (SetStep(b"k", b"1", 15), AddStep(b"k", 2), AppendStep(b"k", b"0"), GetStep(b"k")),
     (ExpireStep(b"k", 5), Transact((Check(b"k", None, b"30"),), (DeleteStep(b"k"),))),
 )
+RECORDS: dict[tuple[str, str, bytes], Any] = {
+    ("log", "meta", b"format"): [2, "lmdb", 0, "log", bytes(16), 1, 0, 1],
+    ("log", "meta", b"hard"): (HARD := [2, 1, 3, 0, [0, 0], [2, 4], [2, 4]]),
+    ("log", "journal", HARD_COPY): HARD,
+    ("log", "meta", b"base"): [[1, 1], MEMBERS := [[[0, 1], [1, 1]], []]],
+    ("log", "meta", b"boot"): 1,
+    ("log", "meta", b"intent"): [[2, 3], MEMBERS],
+    ("log", "entries", index_key(2)): [2, 2, int(EntryKind.MEMBERSHIP), 1, 5, dumps(MEMBERS)],
+    ("log", "entries", index_key(3)): [2, 3, int(EntryKind.COMMAND), 1, 5, b"data"],
+    ("log", "entries", index_key(4)): [2, 4, int(EntryKind.COMMAND), 1, 5, b"data"],
+    ("log", "journal", index_key(1)): [5, 1, "stop", 2, None, 1],
+    ("state", "meta", b"applied"): [[2, 2], MEMBERS, b"hash"],
+    ("state", "meta", b"slot"): 0,
+    ("state", "meta", b"time"): 5,
+}
+"""What a peer reads when it starts: each record by its database, table and key, with a valid payload."""
 REDIS_COMMANDS = key_commands(lambda: AT.time_ms) | SCRIPTS
 
 
@@ -110,6 +133,7 @@ def _frames(data: bytes) -> None:
         frames.decode_replies,
         frames.Deframer().feed,
         request_line,
+        lambda body: unpack_chunk(body, ("rows",)),
     ]
     readers[data[0] % len(readers) if data else 0](data[1:])
 
@@ -227,6 +251,57 @@ def _export(data: bytes) -> None:
             pass
 
 
+def _records(data: bytes) -> None:
+    """A peer starts from these payloads of `RECORDS`, whose checksums fit. Empty ones are missing. If it starts, the
+    next start must find nothing to repair."""
+    engines = {"log": MemoryEngine(MemoryDisk(LOG_TABLES)), "state": MemoryEngine(MemoryDisk(state_tables(())))}
+    with engines["log"].write() as log, engines["state"].write() as state:
+        for (database, table, key), payload in zip(RECORDS, data.split(NEXT), strict=False):
+            if payload:
+                (log if database == "log" else state).put(table, key, payload)
+        read_stamp(log, "log")
+    first = recover(*engines.values(), 5)
+    try:
+        second = recover(*engines.values(), 5)
+    except StoreError as error:
+        raise AssertionError("the first start has made the second one impossible") from error
+    assert (second.repaired, second.hard, second.entries) == ((), first.hard, first.entries)
+
+
+def _data_file(data: bytes) -> None:
+    """What checks a file of LMDB before LMDB opens it."""
+    with TemporaryDirectory() as folder:
+        Path(folder, DATA_FILE).write_bytes(data)
+        check_pages(Path(folder))
+        verify_pages(Path(folder))
+
+
+def _data_file_example(free_root: int) -> bytes:
+    """A file with small pages, after two commits. Page 2 says that page 3 was freed, and page 4 is a branch above it."""
+    size, nothing = 256, (1 << 64) - 1
+
+    def meta(slot: int, txnid: int, free_root: int, main_root: int) -> bytes:
+        head = struct.pack("=Q2xH4xII8xQ", slot, 8, 0xBEEFC0DE, 1, 1 << 20)
+        return head + struct.pack("=I36xQ40xQQQ", size, free_root, main_root, 4, txnid)
+
+    def tree(number: int, flags: int, node: bytes) -> bytes:
+        return struct.pack("=Q2xHHHH6x", number, flags, 18, 24, 24) + node
+
+    leaf = tree(2, 2, struct.pack("=HHHHQQQ", 16, 0, 0, 8, 2, 1, 3))
+    above = tree(4, 1, struct.pack("=HHHH", 2, 0, 0, 0))
+    pages = meta(0, 2, free_root, nothing), meta(1, 1, nothing, 3), leaf, b"", above
+    return b"".join(page.ljust(size, b"\0") for page in pages)
+
+
+def _certificate_example(version: bytes, end: bytes) -> bytes:
+    """Only what is read of a certificate."""
+
+    def value(tag: int, *parts: bytes) -> bytes:
+        return bytes([tag, 0x81, sum(map(len, parts))]) + b"".join(parts)
+
+    return value(0x30, value(0x30, version, b"\2\1\7", value(0x30), value(0x30), value(0x30, *2 * [value(0x17, end)])))
+
+
 def _settings_examples() -> list[bytes]:
     group = GroupSpec.fresh(("127.0.0.1:1", "127.0.0.1:2"))
     manifest = Manifest(bytes(16), {0: group, 1: group}, secret=Token(bytes(32)), token=Token(bytes(32)))
@@ -261,7 +336,8 @@ def _frame_examples() -> list[bytes]:
         *frames.encode_batch([frames.encode_reply(1, [0, 5])]),
     )
     scrape = b"\6GET /metrics?a=b HTTP/1.1\r\n\r\n"
-    return [bytes([number]) + body[4:] for number, body in enumerate(bodies)] + [b"\5" + bodies[-1], scrape]
+    chunk = b"\7" + dumps([b"hash", 5, [["rows", b"key", b"value"]]])
+    return [bytes([number]) + body[4:] for number, body in enumerate(bodies)] + [b"\5" + bodies[-1], scrape, chunk]
 
 
 def _command_examples() -> list[bytes]:
@@ -313,10 +389,18 @@ TARGETS = {
         ],
     ),
     "exports": Target(_export, (StoreError,), [_export_example()]),
+    "records": Target(_records, (StoreError,), [NEXT.join(map(dumps, RECORDS.values()))]),
+    "data_files": Target(_data_file, (StoreError,), [_data_file_example(2), _data_file_example(4)]),
+    "certificates": Target(
+        _expires_s,
+        (ValueError,),
+        [_certificate_example(b"", b"491231235959Z"), _certificate_example(b"\xa0\3\2\1\2", b"20500101000000Z")],
+    ),
 }
 FINDINGS: dict[str, list[bytes]] = {
     "frames": [b"\x01\x87DSKVR\x82\x05\x04\x00`@@@", b"\x00\x8aDSKVR\x82\x05\x05\x02@@\x00\x00\x00@@"],
     "commands": [b"\x05\x83\x00\x80\x80"],
+    "data_files": [_data_file_example(1 << 50)],
 }
 """Input that once raised something else, by target."""
 

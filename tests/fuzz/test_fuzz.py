@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from shardkv.raftlog.codec import dumps
 from tests.fuzz import odd_values
-from tests.fuzz.targets import FINDINGS, TARGETS, check
+from tests.fuzz.targets import FINDINGS, NEXT, RECORDS, TARGETS, check
 from tests.test_readme import ROOT
 
 EXAMPLES = {name: [*target.examples, *FINDINGS.get(name, [])] for name, target in TARGETS.items()}
@@ -36,6 +37,15 @@ def test_a_changed_example_is_read_or_refused(data: st.DataObject) -> None:
 
 def test_values_of_wrong_types_are_refused() -> None:
     assert len([*odd_values.decoded(), *odd_values.served()]) > 2000
+
+
+def test_a_start_repairs_or_refuses_records_with_values_of_wrong_types() -> None:
+    """With and without the last entry, because then the log must be repaired in any case."""
+    for missing in ({}, {max(key for key in RECORDS if key[1] == "entries"): None}):
+        for key, value in RECORDS.items():
+            for other in odd_values.changed(value):
+                records = {**RECORDS, key: other, **missing}.values()
+                check(TARGETS["records"], NEXT.join(b"" if one is None else dumps(one) for one in records))
 
 
 @pytest.mark.system

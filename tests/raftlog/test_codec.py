@@ -45,7 +45,11 @@ from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, HardState, 
 NUMBERS = st.integers(0, MAX_INT - 1)
 DATA = st.binary(max_size=64)
 LOG_IDS = st.builds(LogId, NUMBERS, NUMBERS)
-ENTRIES = st.builds(Entry, LOG_IDS, st.sampled_from(EntryKind), DATA, NUMBERS, NUMBERS)
+ENTRIES = st.one_of(
+    st.builds(Entry, LOG_IDS, st.just(kind), data, NUMBERS, NUMBERS)
+    for kind in EntryKind
+    for data in [st.just(dumps([[[0, 1]], []])) if kind is EntryKind.MEMBERSHIP else DATA]
+)
 SNAPSHOTS = st.tuples(NUMBERS, LOG_IDS)
 
 
@@ -258,6 +262,12 @@ def test_items_are_counted_before_they_are_made(value: Any, limit: int) -> None:
     elif len(data) > limit:
         with pytest.raises(CodecError, match=f"more than {limit} items"):
             loads(data, limit)
+
+
+def test_an_entry_must_have_the_membership_that_its_kind_promises() -> None:
+    """A peer that had stored it could never start again."""
+    with pytest.raises(CodecError):
+        unpack_entry(pack_entry(Entry(LogId(1, 1), EntryKind.MEMBERSHIP, b"\x80")))
 
 
 def test_an_entry_above_the_limit_is_refused() -> None:

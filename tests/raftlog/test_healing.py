@@ -34,6 +34,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.storage import JournalRecord as Line
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, InitialState, LogId, Member, Membership, Mode
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.stamp import Stamp, write_stamp
 
 MEMBERS = Membership((Member(0, 7), Member(1, 8), Member(2, 9)))
 HARD = HardState(term=5, vote=2, commit=8, highest=LogId(4, 10), log_end=LogId(4, 10))
@@ -285,9 +286,13 @@ def test_an_empty_state_beside_a_compactiond_log_is_refilled_and_the_log_kept() 
     assert initial.hard == HARD
 
 
-def test_whether_the_peer_had_stopped_in_good_order_is_known() -> None:
+@pytest.mark.parametrize("stamped", [False, True])
+def test_whether_the_peer_had_stopped_in_good_order_is_known(stamped: bool) -> None:
+    """On a real disk, which has a stamp, the lines of the journal have one more field."""
     disk = Disk()
     assert not disk.recover().clean
     with disk.writing() as txn:
+        if stamped:
+            write_stamp(txn, Stamp("log", bytes(16), 1, 0, 7))
         write_journal(txn, [Line(0, 4, "stop", 5, None)])
     assert disk.recover().clean
