@@ -4,9 +4,9 @@
 answers for all keys. If it leads the group of a key, it gives the command to its own node; otherwise a client of this
 process sends it to the right peer, with the user's token. So that peer applies the user's role and limits.
 
-**Connections.** One task reads from all of them, because a task for each one takes three times as long. The commands of one
-connection are done in order. Those that a client sends without waiting for the replies are done together, as far as they are
-alike: then the order counts only in each shard.
+**Connections** are in `shardkv.redis_connection`. One task reads from all of them, because a task for each one takes three
+times as long. The commands of one connection are done in order. Those that a client sends without waiting for the replies are
+done together, as far as they are alike: then the order counts only in each shard.
 
 **The rules**:
 
@@ -20,7 +20,6 @@ import hmac
 import os
 import resource
 import select
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -66,7 +65,8 @@ from shardkv.redis_commands import (
     size_of,
     watched,
 )
-from shardkv.redis_protocol import ABORTED, COMMAND_BYTES, TOO_LONG, CommandReader, encode
+from shardkv.redis_connection import READABLE, TOGETHER, TOGETHER_BYTES, WRITABLE, Connection, Kept, Unread
+from shardkv.redis_protocol import ABORTED, COMMAND_BYTES, TOO_LONG, encode
 from shardkv.router import Router
 
 DEADLINE_S = 4.0
@@ -76,302 +76,21 @@ CLIENTS = 8
 CONNECTIONS_MAX = 10_000
 SPARE_FILES = 1024
 """How many files the rest of the peer may open."""
-READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
 EVENTS = 128
 """How many connections to take from `epoll` at a time."""
 TURN_S = 0.002
 """After this long, no further connection is served until the rest of the peer has had its turn."""
-TOGETHER, TOGETHER_BYTES = 64, 256 << 10
-"""The most commands of one connection, and their bytes, that are done together."""
 LARGE_AT_ONCE, LARGE_BYTES = 3, 8 << 20
 """How many commands on many keys are done at once for one token, and the bytes of their keys and of those that wait."""
 TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
 STALLED_S = 2.0
 """While too many replies are unread, a client must read or send something in each such time."""
-UNREAD_TIMES = 8
-"""Replies to writes and ECHO cannot wait. With them, so many times `unread_all_max` may be unread."""
-STRANGER_COMMANDS = 16
-"""A client that has sent so many commands, and has not proved a token, is disconnected."""
 TOKENS_S = 1.0
 """How often to look for connections whose token was removed."""
 NAME_BYTES = 1024
 """The longest name that a client may give itself."""
 VERSION = b"7.2.0"
 """The version of Redis whose commands these are. Some clients look at it."""
-
-
-# --- connections -----------------------------------------------------------------------------------------------------
-
-
-class _Kept:
-    """Limits the bytes that all connections keep together. Above the limit, the token that keeps most loses the
-    connection that has kept some for longest."""
-
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._sizes: dict[_Connection, int] = {}
-
-    def note(self, connection: _Connection, size: int) -> None:
-        """A connection keeps this many bytes now. Few do not count."""
-        if size <= RECEIVE_BYTES:
-            self._sizes.pop(connection, None)
-            return
-        self._sizes[connection] = size
-        while sum(self._sizes.values()) > self._most:
-            self._close(self._of_largest_token()[0], "has done so for longest")
-
-    def _of_largest_token(self) -> list[_Connection]:
-        sums = Counter[bytes]()
-        for connection, size in self._sizes.items():
-            sums[connection.token] += size
-        token = sums.most_common(1)[0][0]
-        return [connection for connection in self._sizes if connection.token == token]
-
-    def _close(self, connection: _Connection, why: str) -> None:
-        self.note(connection, 0)
-        connection.close(f"the clients of its token keep too many bytes, and this one {why}")
-
-
-class _Unread(_Kept):
-    """Replies that clients have not read. Above `enough` bytes, the large reads of tokens that have such replies wait."""
-
-    def __init__(self, enough: int) -> None:
-        super().__init__(UNREAD_TIMES * enough)
-        self._enough = enough
-        self._waiting = trio.lowlevel.ParkingLot()
-
-    def note(self, connection: _Connection, size: int) -> None:
-        """See `_Kept.note`."""
-        if size < self._sizes.get(connection, 0):
-            self._waiting.unpark_all()
-        super().note(connection, size)
-
-    def too_many(self) -> list[_Connection]:
-        """The connections with unread replies, if those are above the limit."""
-        return list(self._sizes) if sum(self._sizes.values()) > self._enough else []
-
-    def full(self, token: bytes) -> bool:
-        """Whether large reads of this token must wait."""
-        return any(connection.token == token for connection in self.too_many())
-
-    async def room(self, token: bytes) -> None:
-        """Wait until they need not."""
-        while self.full(token):
-            await self._waiting.park()
-
-    def close_stalled(self) -> None:
-        """Above the limit, the token that keeps most loses the connections that made no progress since the last call."""
-        for connection in self._of_largest_token() if self.too_many() else ():
-            if connection.stalled:
-                self._close(connection, "reads nothing")
-        for connection in self._sizes:
-            connection.stalled = True
-
-
-class _Connection:
-    """One client. Its commands are done in order.
-
-    Invariant: no command begins while one is being done, or while replies wait for the client. But in the second case we
-    go on reading, because many clients send a whole pipeline before they read.
-    """
-
-    def __init__(self, server: RedisServer, fd: int, number: int) -> None:
-        self.server = server
-        self.fd = fd
-        self.number = number
-        self.client: Client
-        """Sends its commands to other peers, once it has proved a token."""
-        self.reader = CommandReader()
-        self.protocol = 2
-        self.name = b""
-        self.token = b""
-        """The id of the token that it has proved."""
-        self.known = trio.Event()
-        """Set when it has proved a token, or is closed."""
-        self.closed = trio.Event()
-        self.busy = False
-        """A command is being done."""
-        self.resumes = False
-        """The server is about to call `go_on`."""
-        self.ends = False
-        """Close it when everything is sent."""
-        self.queued: list[Action] | None = None
-        """The commands since MULTI."""
-        self.queued_bytes = 0
-        """How many bytes they have."""
-        self.broken = False
-        """One of them was wrong."""
-        self.watched: dict[bytes, int] = {}
-        """The versions of the keys that the client watches; 0 if they were missing."""
-        self.failed_watches = 0
-        """How many WATCH commands have not succeeded since the last EXEC, DISCARD or UNWATCH."""
-        self.stalled = False
-        """No byte came or went since `_Unread.close_stalled`."""
-        self._ahead = bytearray()
-        """What came while replies waited. The reader gets it in pieces, as from the socket."""
-        self._all_read = False
-        """The client sends nothing more, but may still read."""
-        self.one_by_one: list[Action] = []
-        """Reads that were too large together. They come before the next command."""
-        self._next: list[bytes] | None = None
-        """A command that was given back."""
-        self._replies: list[bytes] = []
-        self._rest: bytes | memoryview = b""
-        """What the socket did not take yet."""
-        self._rest_bytes = 0
-        """How much memory that takes: all of it is kept until the last byte is sent."""
-        self._tries = 0
-        """How many commands it has sent before it proved a token."""
-        self._events = READABLE
-
-    def close(self, why: str = "") -> None:
-        """Close it soon. Commands that are being done still take effect."""
-        if why:
-            self.server.troubles(f"a Redis client was disconnected: {why}", why)
-        self._rest = b""
-        self._ahead.clear()
-        self.closed.set()
-        self.known.set()
-
-    def _listen(self, events: int) -> None:
-        if events != self._events:
-            self._events = events
-            self.server.epoll.modify(self.fd, events)
-
-    def on_events(self, events: int) -> None:
-        """The socket is ready, or broken."""
-        if events & (select.EPOLLHUP | select.EPOLLERR):
-            self.close()
-        elif events & WRITABLE:
-            self.go_on()
-        elif (self.busy or self.resumes) and not self._rest:
-            self._listen(0)
-        else:
-            self._read()
-
-    def _read(self) -> None:
-        try:
-            data = os.read(self.fd, max(min(RECEIVE_BYTES, self.reader.limit_bytes), self.reader.wanted))
-        except BlockingIOError:
-            return
-        except OSError:
-            data = b""
-        if self._rest:
-            self._ahead += data
-            self._all_read, self.stalled = not data, False
-            self._wait_for_client()
-            self._note_arriving()
-        elif data:
-            self.reader.feed(data)
-            self.go_on()
-        else:
-            self.close()
-
-    def _wait_for_client(self) -> None:
-        self._listen(WRITABLE if self._all_read or not self.known.is_set() else WRITABLE | READABLE)
-
-    def _note_arriving(self) -> None:
-        size = self.reader.waiting + len(self._ahead) + self.queued_bytes
-        if self._next:
-            size += size_of(self._next)
-        if not self.closed.is_set():
-            self.server.arriving.note(self, size)
-
-    def _resume(self) -> None:
-        self.resumes = True
-        self.server.continue_soon(self)
-
-    def go_on(self) -> None:
-        """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
-        self.resumes = False
-        self.flush()
-        if self._rest:
-            return  # if another flush sent the rest, no event would come for the commands that wait
-        for _ in range(TOGETHER):
-            if self.busy or self.ends or self.closed.is_set():
-                break
-            if self.one_by_one:
-                self.server.ask(self, [self.one_by_one.pop(0)])
-                break
-            if (words := self._next_or_end()) is None:
-                if self._ahead:
-                    size = max(RECEIVE_BYTES, self.reader.wanted)
-                    self.reader.feed(bytes(self._ahead[:size]))
-                    del self._ahead[:size]
-                    self._resume()
-                break
-            if words:
-                self.server.begin(self, words)
-            if not self.known.is_set():
-                self._tries += 1
-                self.ends = self.ends or self._tries == STRANGER_COMMANDS
-        else:
-            if not self.busy:
-                self._resume()
-        self.flush()
-        self._note_arriving()
-
-    def _next_or_end(self) -> list[bytes] | None:
-        try:
-            return self.next()
-        except RedisError as error:
-            self.ends = True
-            self.reply(error)
-            self.flush()
-            return None
-
-    def next(self) -> list[bytes] | None:
-        """See `CommandReader.next`."""
-        words, self._next = self._next, None
-        return self.reader.next() if words is None else words
-
-    def give_back(self, words: list[bytes]) -> None:
-        """The next command is to be this one again."""
-        self._next = words
-
-    def reply(self, value: Any) -> None:
-        """Add a reply to what is sent next."""
-        self._replies.append(encode(value, self.protocol))
-
-    def finish(self, replies: Sequence[Any]) -> None:
-        """The commands that were being done have these replies."""
-        self.busy = False
-        if not self.closed.is_set():
-            for value in replies:
-                self.reply(value)
-            if self.one_by_one or self._next is not None or self.reader.waiting or self._ahead:
-                self._resume()
-            self.flush()
-
-    def flush(self) -> None:
-        """Send what the socket takes."""
-        if self.closed.is_set():
-            return
-        if not (self._replies or self._rest or self.ends) and self._events == READABLE:
-            return
-        while self._rest or self._replies:
-            if not self._rest:
-                self._rest = b"".join(self._replies)
-                self._rest_bytes = len(self._rest)
-                self._replies.clear()
-            try:
-                sent = os.write(self.fd, self._rest)
-            except BlockingIOError:
-                break
-            except OSError:
-                self.close()
-                return
-            self.stalled = False
-            self._rest = memoryview(self._rest)[sent:] if sent < len(self._rest) else b""
-        self.server.unread.note(self, self._rest_bytes + sum(map(len, self._replies)) if self._rest else 0)
-        if self._rest:
-            self._wait_for_client()
-        elif self.ends:
-            self.close()
-        elif not (self.busy or self.resumes):
-            self._listen(READABLE)
-        elif self._events & WRITABLE:
-            self._listen(0)
 
 
 class _Request:
@@ -419,10 +138,11 @@ def _rows(replies: list[list[Any]]) -> list[Any] | None:
 
 
 class _Share:
-    """The commands on many keys of one token. Each takes much time and memory, so few are done at once.
-    `room` waits until there is room for a reply."""
+    """The commands of one token that take much time and memory, so that few are done at once: those on many keys (`run`),
+    and long ones (`long_places`). `room` waits until there is room for a reply."""
 
-    def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint) -> None:
+    def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint, long_places: int = 1) -> None:
+        self.long_places = trio.Semaphore(long_places)
         self._room = room
         self._places = trio.Semaphore(LARGE_AT_ONCE)
         self._size = 0
@@ -463,21 +183,21 @@ class RedisServer:
         self._clients_of = clients_of
         self._clients: dict[bytes, Sequence[Client]] = {}
         self.troubles = Troubles(on_trouble)
-        self.arriving = _Kept(self._limits.arriving_bytes_max)
-        self.unread = _Unread(self._limits.unread_all_max)
+        self.arriving = Kept(self._limits.arriving_bytes_max)
+        self.unread = Unread(self._limits.unread_all_max)
         self._node = node
         self._access = access
         self._actions = key_commands(wall_ms)
         self._calls = KeyCalls()
         self._others = self._other_commands(wall_ms)
         self._count = 0
-        self._open: dict[int, _Connection] = {}
-        self._strangers: dict[_Connection, None] = {}
+        self._open: dict[int, Connection] = {}
+        self._strangers: dict[Connection, None] = {}
         """Those that have not proved a token."""
         self._shares: dict[bytes, _Share] = {}
         self._asked: list[_Request] = []
         """What the node gets next."""
-        self._ready: list[_Connection] = []
+        self._ready: list[Connection] = []
         self._wake = trio.Event()
 
     # --- the port ----------------------------------------------------------------------------------------------------
@@ -499,7 +219,7 @@ class RedisServer:
 
     async def _connection(self, stream: trio.SocketStream) -> None:
         self._count += 1
-        connection = _Connection(self, stream.socket.fileno(), self._count)
+        connection = Connection(self, stream.socket.fileno(), self._count)
         async with stream:
             if len(self._open) >= self._most:
                 if not self._strangers:
@@ -557,7 +277,7 @@ class RedisServer:
             ready, self._ready = self._ready, []
             await self._serve_each([(connection, WRITABLE) for connection in ready])
 
-    async def _serve_each(self, ready: Sequence[tuple[_Connection, int]]) -> None:
+    async def _serve_each(self, ready: Sequence[tuple[Connection, int]]) -> None:
         """Give connections their events, in turns of `TURN_S`."""
         until = perf_counter() + TURN_S
         for connection, events in ready:
@@ -569,10 +289,14 @@ class RedisServer:
                 until = perf_counter() + TURN_S
         self._give()
 
-    def continue_soon(self, connection: _Connection) -> None:
+    def continue_soon(self, connection: Connection) -> None:
         """A connection has more commands to do. Not now, because this may be a turn of the node."""
         self._ready.append(connection)
         self._wake.set()
+
+    def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
+        """The beginning of a long command has come. The rest stays in the socket until there is a place for it."""
+        self._nursery.start_soon(connection.take_place, self._shares[connection.token].long_places, scope)
 
     def _give(self) -> None:
         """Pass the requests to this peer's node, as one batch."""
@@ -582,7 +306,7 @@ class RedisServer:
 
     # --- commands ----------------------------------------------------------------------------------------------------
 
-    def begin(self, connection: _Connection, words: list[bytes]) -> None:
+    def begin(self, connection: Connection, words: list[bytes]) -> None:
         """Do a command, or begin it: then the connection is busy."""
         try:
             reply = self._do(connection, words[0].upper(), words[1:])
@@ -592,7 +316,7 @@ class RedisServer:
         if not connection.busy:
             connection.reply(reply)
 
-    def _do(self, connection: _Connection, name: bytes, words: list[bytes]) -> Any:
+    def _do(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
         if name == b"WATCH" or (name == TOO_LONG and connection.reader.too_long_name.upper() == b"WATCH"):
             connection.failed_watches += 1  # until it has succeeded
         entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
@@ -616,7 +340,7 @@ class RedisServer:
             return self._call_large(connection, words, entry.do, connection.client, *words)
         return entry.do(connection, *words)
 
-    def _allow(self, connection: _Connection, needed: Role) -> None:
+    def _allow(self, connection: Connection, needed: Role) -> None:
         """Raises `RedisError` if the client's token does not give this role, or not any more."""
         if self._access is not None and needed:
             found = self._access.find(connection.token)
@@ -626,7 +350,7 @@ class RedisServer:
                 why = f"this command needs the role {needed.name.lower()}, and the token gives {found[1].name.lower()}"
                 raise RedisError(f"NOPERM {why}")
 
-    def _act(self, connection: _Connection, action: Action) -> Any:
+    def _act(self, connection: Connection, action: Action) -> Any:
         if connection.queued is not None:
             connection.queued.append(action)
             return "QUEUED"
@@ -636,13 +360,13 @@ class RedisServer:
         self.ask(connection, actions)
         return None
 
-    def ask(self, connection: _Connection, actions: Sequence[Action]) -> None:
+    def ask(self, connection: Connection, actions: Sequence[Action]) -> None:
         """Begin some actions of the same kind, which the client's role allows."""
         connection.busy = True
         if not self._ask_node(connection, actions):
             self._nursery.start_soon(self._ask_client, connection, actions)
 
-    def _add_similar(self, connection: _Connection, actions: list[Action]) -> None:
+    def _add_similar(self, connection: Connection, actions: list[Action]) -> None:
         """Take the next commands too, as long as they are of the same kind."""
         read = actions[0].read
         size = 0
@@ -655,7 +379,7 @@ class RedisServer:
                 actions.append(action)
                 size += size_of(words)
 
-    def _similar(self, connection: _Connection, words: list[bytes], read: Method | None) -> Action | None:
+    def _similar(self, connection: Connection, words: list[bytes], read: Method | None) -> Action | None:
         """The action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
         name = words[0].upper() if words else b""
         entry = self._actions.get(name)
@@ -669,7 +393,7 @@ class RedisServer:
             return None
         return action if action.read is read else None
 
-    def _ask_node(self, connection: _Connection, actions: Sequence[Action]) -> bool:
+    def _ask_node(self, connection: Connection, actions: Sequence[Action]) -> bool:
         """Let this peer's own node do some actions, as one request. Returns False if that is not possible."""
         steps = actions[0].steps if len(actions) == 1 else [step for action in actions for step in action.steps]
         request = self._request(connection.client.router, steps, actions[0].read)
@@ -709,14 +433,14 @@ class RedisServer:
             return read, [first], _ROWS[read]
         return (Method.GET_MANY, [[step.key for step in steps]], _rows) if read is Method.GET else None
 
-    def _answer(self, connection: _Connection, actions: Sequence[Action], replies: list[Any]) -> None:
+    def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
         """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
         if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
             self._nursery.start_soon(partial(self._ask_client, connection, actions, large=True))
         else:
             connection.finish(replies)
 
-    async def _ask_client(self, connection: _Connection, actions: Sequence[Action], *, large: bool = False) -> None:
+    async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
         async def job() -> list[Any]:
             return await Job(connection.client, actions, connection.closed.is_set).replies()
 
@@ -735,16 +459,16 @@ class RedisServer:
         else:
             self._answer(connection, actions, replies)
 
-    def _call_large(self, connection: _Connection, words: Sequence[bytes], *call: Any) -> None:
+    def _call_large(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
         """As `_call`, for a command on many keys. It keeps `words` while it waits for its turn."""
         self._call(connection, self._shares[connection.token].run, size_of(words), *call)
 
-    def _call(self, connection: _Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
+    def _call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Begin a command that needs several calls."""
         connection.busy = True
         self._nursery.start_soon(self._finish, connection, call, args)
 
-    async def _finish(self, connection: _Connection, call: Callable[..., Awaitable[Any]], args: Sequence[Any]) -> None:
+    async def _finish(self, connection: Connection, call: Callable[..., Awaitable[Any]], args: Sequence[Any]) -> None:
         try:
             reply = await call(*args)
         except KvError as error:
@@ -780,7 +504,7 @@ class RedisServer:
             TOO_LONG: Entry(_too_long, 0, 0, read),
         }
 
-    def _auth(self, connection: _Connection, *words: bytes) -> str:
+    def _auth(self, connection: Connection, *words: bytes) -> str:
         """AUTH [any name] token."""
         if self._access is None:
             return "OK"
@@ -799,10 +523,12 @@ class RedisServer:
         self._welcome(connection, token)
         return "OK"
 
-    def _welcome(self, connection: _Connection, user: Token | None) -> None:
+    def _welcome(self, connection: Connection, user: Token | None) -> None:
         token = connection.token = b"" if user is None else token_id(user.verifier)
         if token not in self._shares:
-            self._shares[token] = _Share(partial(self.unread.room, token))
+            self._shares[token] = _Share(
+                partial(self.unread.room, token), max(1, self._limits.held_bytes_max // COMMAND_BYTES)
+            )
             clients = self._clients_of(user)
             for others in self._clients.values():  # the controllers may be down
                 clients[0].router.learn_from(others[0].router)
@@ -812,7 +538,7 @@ class RedisServer:
         self._strangers.pop(connection, None)
         connection.known.set()
 
-    def _hello(self, connection: _Connection, *words: bytes) -> dict[bytes, Any]:
+    def _hello(self, connection: Connection, *words: bytes) -> dict[bytes, Any]:
         """HELLO [protocol] [AUTH name token] [SETNAME name]."""
         protocol = connection.protocol
         if words and (protocol := integer(words[0])) not in (2, 3):
@@ -837,12 +563,12 @@ class RedisServer:
         }
         return {**about, b"mode": b"standalone", b"role": b"master", b"modules": []}
 
-    def _command(self, connection: _Connection, *words: bytes) -> Any:
+    def _command(self, connection: Connection, *words: bytes) -> Any:
         if words[:1] and words[0].upper() == b"COUNT":
             return len(self._actions) + len(self._calls.table) + len(self._others)
         return {} if words else []
 
-    def _info(self, connection: _Connection, *sections: bytes) -> bytes:
+    def _info(self, connection: Connection, *sections: bytes) -> bytes:
         """INFO: what clients look for."""
         return (
             b"# Server\r\nredis_version:%b\r\nredis_mode:standalone\r\nos:Linux\r\narch_bits:64\r\nprocess_id:%d\r\n"
@@ -851,7 +577,7 @@ class RedisServer:
 
     # --- scripts and transactions --------------------------------------------------------------------------------------
 
-    def _run(self, connection: _Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
+    def _run(self, connection: Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
         """EVALSHA sha1 number-of-keys key ... argument ..."""
         script = SCRIPTS.get(digest.lower())
         if script is None:
@@ -863,7 +589,7 @@ class RedisServer:
             return self._call(connection, self._calls.extend, connection.client, *words)
         return self._act(connection, script.do(*words))
 
-    def _exec(self, connection: _Connection) -> Any:
+    def _exec(self, connection: Connection) -> Any:
         queued, watched, broken = connection.queued, connection.watched, connection.broken
         if queued is None:
             raise RedisError("ERR EXEC without MULTI")
@@ -914,7 +640,7 @@ async def _execute_reads(client: Client, queued: Sequence[Action], keys: Sequenc
     return answers(queued, rows[len(versions) :]) if holds else ABORTED
 
 
-async def _watch(connection: _Connection, keys: Sequence[bytes]) -> str:
+async def _watch(connection: Connection, keys: Sequence[bytes]) -> str:
     if len(connection.watched) + len(keys) > MAX_STEPS:
         raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
     connection.watched = {**await watched(connection.client, keys), **connection.watched}
@@ -922,46 +648,46 @@ async def _watch(connection: _Connection, keys: Sequence[bytes]) -> str:
     return "OK"
 
 
-def _unwatch(connection: _Connection) -> str:
+def _unwatch(connection: Connection) -> str:
     connection.watched, connection.failed_watches = {}, 0
     return "OK"
 
 
-def _multi(connection: _Connection) -> str:
+def _multi(connection: Connection) -> str:
     connection.queued, connection.queued_bytes, connection.broken = [], 0, False
     return "OK"
 
 
-def _discard(connection: _Connection) -> str:
+def _discard(connection: Connection) -> str:
     if connection.queued is None:
         raise RedisError("ERR DISCARD without MULTI")
     connection.queued, connection.queued_bytes = None, 0
     return _unwatch(connection)
 
 
-def _too_long(connection: _Connection) -> str:
+def _too_long(connection: Connection) -> str:
     most = connection.reader.limit_bytes / (1 << 20)
     raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
 
 
-def _quit(connection: _Connection) -> str:
+def _quit(connection: Connection) -> str:
     connection.ends = True
     return "OK"
 
 
-def _select(_: _Connection, number: bytes) -> str:
+def _select(_: Connection, number: bytes) -> str:
     if integer(number) != 0:
         raise RedisError("ERR DB index is out of range: there is only database 0")
     return "OK"
 
 
-def _name(connection: _Connection, name: bytes) -> None:
+def _name(connection: Connection, name: bytes) -> None:
     if len(name) > NAME_BYTES:
         raise RedisError(f"ERR a name has at most {NAME_BYTES} bytes")
     connection.name = name
 
 
-def _client(connection: _Connection, what: bytes, *words: bytes) -> Any:
+def _client(connection: Connection, what: bytes, *words: bytes) -> Any:
     match what.upper(), words:
         case b"ID", ():
             return connection.number
@@ -976,7 +702,7 @@ def _client(connection: _Connection, what: bytes, *words: bytes) -> Any:
     return "OK"
 
 
-def _config(_: _Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
+def _config(_: Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
     """CONFIG GET: what redis-benchmark asks for."""
     if what.upper() != b"GET":
         raise RedisError("ERR the settings of a peer are in its settings file")
@@ -984,7 +710,7 @@ def _config(_: _Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
     return {name: value for name, value in known.items() if name in map(bytes.lower, names)}
 
 
-def _script(_: _Connection, what: bytes, *words: bytes) -> Any:
+def _script(_: Connection, what: bytes, *words: bytes) -> Any:
     match what.upper(), words:
         case b"LOAD", (text,):
             return script_of(text)

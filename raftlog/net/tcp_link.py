@@ -74,7 +74,7 @@ async def dial(address: Address, hello: Hello, token: Token | None = None) -> tu
         done = False
         try:
             tune(raw, SILENCE_S)
-            stream = await (encrypted(raw, None) if token is None else encrypted(raw, token.encrypt, token.ca))
+            stream = await encrypted(raw, token)
             welcome = await _shake_hands(stream, hello, token)
             if welcome.answer is not Answer.WELCOME:
                 raise HandshakeRefused(welcome.reason or "refused", welcome.answer)

@@ -47,8 +47,9 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     in_parts,
 )
+from shardkv.raftlog.net.newcomers import STRANGER, Newcomer, Newcomers
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Outbox, Troubles, tune
-from shardkv.raftlog.net.tls import FIRST_BYTE, Certificate, Stream, TlsStream, is_near
+from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
 
 T = TypeVar("T")
 
@@ -60,10 +61,10 @@ PASS_S = 0.04
 """After the server has taken requests for so long, the messages of peers and the timers come first."""
 STRANGER_BYTES = 8 << 10
 """The most bytes that a caller may send with TLS before it has proved its token."""
-PASS_HANDSHAKES = 16
-"""The most steps of TLS handshakes in one pass. With fewer, the clients of a busy peer would give up before their turn."""
 SHARED_BYTES = 16 << 10
 """While other tokens are served too, about this many bytes of requests are handled at a stretch."""
+SHARED_UNANSWERED_BYTES = 1 << 20
+"""While other tokens are served too, a token with so many bytes of unanswered requests waits."""
 PAUSE_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 REQUEST_BYTES = 1 << 10
@@ -77,6 +78,8 @@ LARGE_BYTES = 64 << 10
 """A client with more bytes than this in unanswered requests is told that the server is working on them ..."""
 AT_WORK_S = 0.2
 """... at most this often, whenever a request of that size is answered."""
+MANY_UNREAD_BYTES = 512 << 10
+"""A client with fewer unread bytes than this, and one reply, is never disconnected for them."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
 NO_TOKEN = "this cluster wants a token: set SHARDKV_TOKEN to one that `shardkv token add` has made"
 
@@ -102,8 +105,8 @@ class ServerLimits:
     """The most clients. It is lower than `connections_max`, so there is always room for peers. A sixteenth of the
     places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
     connections_max: int = 960
-    """The most connections, of clients and peers. For each further one, the oldest connection that has not proved who
-    it is is closed. Most systems allow a process 1024 open files."""
+    """The most connections, of clients and peers. For each further one, a connection that has not proved who it is
+    is closed (see `newcomers`). Most systems allow a process 1024 open files."""
     outstanding_max: int = 1024
     """Unanswered requests of one client."""
     outstanding_bytes_max: int = 8 << 20
@@ -116,7 +119,8 @@ class ServerLimits:
     """Bytes of replies that all clients together have not read. A client with less than `LARGE_BYTES` need not wait."""
     unread_bytes_max: int = 64 << 20
     """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
-    requests that were already read are still answered."""
+    requests that were already read are still answered. If all clients together have this much more than
+    `unread_all_max`, the one with the most is disconnected."""
     arriving_bytes_max: int = 64 << 20
     """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
     limit, the token with the most such bytes loses the client whose request began first."""
@@ -195,7 +199,8 @@ class _Share:
     """What the server does for the clients of one token, so that others get their part.
 
     **The rule**: while the server also serves other tokens, one token gets at most half of its time, and has at most
-    `2 * turn_requests` unanswered requests. Its clients wait in a queue, which each passes with one batch.
+    `2 * turn_requests` unanswered requests, or `SHARED_UNANSWERED_BYTES` and one batch. Its clients wait in a queue, which
+    each passes with one batch.
     """
 
     def __init__(self, limits: ServerLimits, worked_s: Callable[[], float] = thread_time) -> None:
@@ -206,6 +211,7 @@ class _Share:
         """When the others have had as much time as this token."""
         self.unanswered = 0
         """The requests of all its clients, without those that wait for their client to read."""
+        self.unanswered_bytes = 0
         self.new_clients_from = -math.inf
         """See `ABANDONED_S`."""
         self.held_bytes = 0
@@ -223,12 +229,15 @@ class _Share:
     def _is_ahead(self) -> bool:
         return self._even_at - trio.current_time() > self._turn_s
 
+    def _is_full(self) -> bool:
+        return self.unanswered >= self._turn_requests or self.unanswered_bytes >= SHARED_UNANSWERED_BYTES
+
     async def wait(self, others: Callable[[], bool]) -> None:
         """Wait until it is this token's turn, and the caller's among its clients, as long as there are `others`."""
-        if self._queue.locked() or self.unanswered >= self._turn_requests or self._is_ahead():
+        if self._queue.locked() or self._is_full() or self._is_ahead():
             async with self._queue:
                 began = self._worked_s()
-                while self.unanswered >= self._turn_requests and others():
+                while self._is_full() and others():
                     await trio.sleep(self._turn_s)
                 # Most work for a request is done after it was taken. In a long wait, most work was for others.
                 self.pause(min(self._worked_s() - began, PAUSE_S))
@@ -259,10 +268,12 @@ class _Client:
         self.outbox = Outbox(limits.unread_bytes_max)
         self.outstanding = 0
         self.outstanding_bytes = 0
+        self.held_bytes = 0
+        """The length of its long frame that has arrived and waits for its turn."""
         self.heard_at = trio.current_time()
         self.closed = False
         self._left = False
-        self._postponed: list[Callable[[], None]] = []
+        self._postponed: list[tuple[Callable[[], None], int]] = []
         self._limits = limits
         self._troubles = troubles
         self._counts = counts
@@ -275,6 +286,7 @@ class _Client:
         self.outstanding += count
         self.outstanding_bytes += size
         self.share.unanswered += count
+        self.share.unanswered_bytes += size
         self._counts.waiting += count
         self._counts.waiting_bytes += size + count * REQUEST_BYTES
 
@@ -303,8 +315,16 @@ class _Client:
         if not self.outbox.put(data):
             self.cut(f"it does not read its replies: {self.outbox.size_bytes} bytes wait", about="unread")
             return False
+        if self.outbox.size_bytes - len(data) >= MANY_UNREAD_BYTES:
+            self._limit_all_unread()
         self._answered(self, size)
         return True
+
+    def _limit_all_unread(self) -> None:
+        """Replies to writes cannot be postponed. Without this, each of many clients could keep `unread_bytes_max`."""
+        if self._counts.unread_bytes() > self._limits.unread_all_max + self._limits.unread_bytes_max:
+            greatest = max(self._counts.open, key=lambda client: client.outbox.size_bytes)
+            greatest.cut("too many replies are unread, and it has the most", about="unread")
 
     def limit_time(self, deadline: float) -> None:
         """Close the connection at this time."""
@@ -339,12 +359,13 @@ class _Client:
             self._moved = trio.Event()
             await self._moved.wait()
 
-    def postpone(self, again: Callable[[], None]) -> bool:
+    def postpone(self, again: Callable[[], None], size: int) -> bool:
         """See `Request.postpone`."""
         if self.closed or not self.full:
             return False
-        self._postponed.append(again)
+        self._postponed.append((again, size))
         self.share.unanswered -= 1
+        self.share.unanswered_bytes -= size
         return True
 
     def rest(self, size: int, *, resting: bool) -> None:
@@ -365,7 +386,8 @@ class _Client:
     def _go_on(self) -> None:
         postponed, self._postponed = self._postponed, []
         self.share.unanswered += len(postponed)
-        for again in postponed:
+        self.share.unanswered_bytes += sum(size for _, size in postponed)
+        for again, _ in postponed:
             again()
 
     def _wrote(self) -> None:
@@ -402,7 +424,7 @@ class _TcpRequest:
 
     def postpone(self, again: Callable[[], None]) -> bool:
         """See `Request.postpone`."""
-        return self._client is not None and self._client.postpone(again)
+        return self._client is not None and self._client.postpone(again, self.size)
 
     def rest(self, *, resting: bool) -> None:
         """See `Request.rest`."""
@@ -463,10 +485,9 @@ class TcpServer:
         self._giving = False
         self._flush = trio.Event()
         self._open = self.counts.open
-        self._unknown: dict[trio.CancelScope, None] = {}
+        self._newcomers = Newcomers()
         self._arriving: dict[_Client, int] = {}
         self._pass = _Pass()
-        self._tls_queue = trio.Semaphore(PASS_HANDSHAKES)
         self._say_at_work_from = 0.0
         self._shares: dict[bytes, _Share] = {}
         self._last_served: bytes | None = None
@@ -524,7 +545,7 @@ class TcpServer:
         if now >= self._say_at_work_from:
             self._say_at_work_from = now + AT_WORK_S
             for client in self._open:
-                if client.outstanding_bytes >= LARGE_BYTES:
+                if client.outstanding_bytes >= LARGE_BYTES or client.held_bytes:
                     client.say_at_work()
 
     def status(self) -> dict[str, Any]:
@@ -585,11 +606,8 @@ class TcpServer:
                     self._troubles(
                         f"more than {self._limits.connections_max} connections: one is closed", "connections"
                     )
-                    if not self._unknown:
+                    if not self._newcomers.close_one():
                         return
-                    oldest = next(iter(self._unknown))
-                    del self._unknown[oldest]  # now, or the next connection would close the same one
-                    oldest.cancel()
                 with suppress(OSError):  # it may be gone already: then reading says so
                     who = _name(stream)
                     tune(stream, self._limits.silence_s)
@@ -600,18 +618,11 @@ class TcpServer:
         finally:
             self.connections -= 1
 
-    async def _encrypted(self, raw: trio.SocketStream) -> Stream:
+    async def _encrypted(self, raw: trio.SocketStream, newcomer: Newcomer) -> Stream:
         """The connection, encrypted if the caller wants that. Its first byte says so."""
-        if await raw.socket.recv(1, MSG_PEEK) == FIRST_BYTE:
-            if self._certificate is None:
-                raise FrameError("it wants TLS, and this server has no certificate")
-            stream = self._certificate.serve(raw)
-            stream.allowed_bytes = STRANGER_BYTES
-            try:
-                await stream.shake_hands(self._tls_queue)
-            except ConnectionError as error:
-                raise FrameError(str(error)) from error
-            return stream
+        first_bytes = await raw.socket.recv(NAME_WITHIN_BYTES, MSG_PEEK)
+        if first_bytes.startswith(FIRST_BYTE):
+            return await self._begin_tls(raw, newcomer, named_token(first_bytes))
         if self._encrypt:
             await raw.send_all(Welcome(Answer.DENIED, "this cluster wants TLS: put `tls:` before the token").encode())
             raise FrameError("it does not use TLS")
@@ -620,17 +631,35 @@ class TcpServer:
             raise FrameError("it is on another machine and does not use TLS")
         return raw
 
+    async def _begin_tls(self, raw: trio.SocketStream, newcomer: Newcomer, token: bytes) -> TlsStream:
+        if self._certificate is None:
+            raise FrameError("it wants TLS, and this server has no certificate")
+        known = self._access is not None and self._access.find(token) is not None
+        queue = await newcomer.wait_for_tls(token if known else STRANGER)
+        if queue is None:
+            self.counts.cut["handshakes"] += 1
+            raise FrameError(f"too many TLS handshakes {'of its token' if known else 'without a known token'} wait")
+        stream = self._certificate.serve(raw)
+        if problem := self._certificate.problem:
+            self._troubles(f"the old certificate stays in use: {problem}")
+        stream.allowed_bytes = STRANGER_BYTES
+        try:
+            await stream.shake_hands(queue)
+        except ConnectionError as error:
+            raise FrameError(str(error)) from error
+        return stream
+
     async def _talk(self, raw: trio.SocketStream, who: str) -> None:
         deframer = Deframer(MAX_HANDSHAKE_BYTES)
         caller: tuple[Hello, Role] | None = None
         stream: Stream = raw
         with trio.move_on_after(self._limits.handshake_s) as scope:
-            self._unknown[scope] = None
+            newcomer = Newcomer(self._newcomers, scope)
             try:
-                stream = await self._encrypted(raw)
-                caller = await self._shake_hands(stream, deframer, who)
+                stream = await self._encrypted(raw, newcomer)
+                caller = await self._shake_hands(stream, deframer, who, newcomer)
             finally:
-                self._unknown.pop(scope, None)
+                newcomer.leave()
             if caller is None:
                 return
         if caller is None:
@@ -645,7 +674,9 @@ class TcpServer:
             sink = self._about_peer if hello.gid is None else self._requests
             await self._from_client(stream, deframer, who, hello, role, sink)
 
-    async def _shake_hands(self, stream: Stream, deframer: Deframer, who: str) -> tuple[Hello, Role] | None:
+    async def _shake_hands(
+        self, stream: Stream, deframer: Deframer, who: str, newcomer: Newcomer
+    ) -> tuple[Hello, Role] | None:
         """Do the handshake. Returns the caller's handshake and its role, or None if it was refused."""
         body = await _next_frame(stream, deframer)
         if body is None:
@@ -653,8 +684,9 @@ class TcpServer:
         role = Role.PEER if self._access is None else Role.NOBODY
         try:
             hello = decode_hello(body)
-            if self._access is not None:
-                role = await self._prove(stream, deframer, body, hello, self._access)
+            if self._access is not None and (found := self._access.find(hello.token)) is not None:
+                newcomer.names(hello.token)
+                role = found[1] if await _proves(stream, deframer, body, found[0]) else Role.NOBODY
             answer, reason = self._answer(hello, role)
         except WrongProtocol as error:
             answer, reason = Answer.WRONG_PROTOCOL, str(error)
@@ -665,19 +697,6 @@ class TcpServer:
         self.counts.refused += 1
         self._troubles(f"refused a connection of {who}: {reason}", reason)
         return None
-
-    async def _prove(self, stream: Stream, deframer: Deframer, body: bytes, hello: Hello, access: Access) -> Role:
-        """The role of the token that the caller proves, see `access`."""
-        found = access.find(hello.token)
-        if found is None:
-            return Role.NOBODY
-        verifier, role = found
-        nonce = os.urandom(NONCE_BYTES)
-        said = transcript(body, stream.certificate if isinstance(stream, TlsStream) else b"")
-        challenge = Welcome(Answer.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
-        await stream.send_all(challenge.encode())
-        proof = await _next_frame(stream, deframer)
-        return role if proof is not None and is_proven(verifier, said, nonce, proof) else Role.NOBODY
 
     def _answer(self, hello: Hello, role: Role) -> tuple[Answer, str]:
         """The answer to a handshake, and the reason if it is a refusal. A caller without a valid token learns nothing
@@ -780,12 +799,13 @@ class TcpServer:
             while not client.closed and (data := await stream.receive_some(RECEIVE_BYTES)):
                 while share.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
                     await trio.sleep(PAUSE_S)
-                held = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
-                share.held_bytes += held
+                client.held_bytes = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
+                share.held_bytes += client.held_bytes
                 try:
                     await self._take_requests(bytes(data), deframer, client, sink)
                 finally:
-                    share.held_bytes -= held
+                    share.held_bytes -= client.held_bytes
+                    client.held_bytes = 0
                 await client.wait_room()
 
     async def _take_requests(self, data: bytes, deframer: Deframer, client: _Client, sink: RequestSink) -> None:
@@ -853,6 +873,16 @@ class TcpServer:
                         yield requests[start : start + most], True
                     requests, taken_bytes = [], 0
         yield requests, False
+
+
+async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:
+    """Whether the caller proves the token with this verifier, see `access`."""
+    nonce = os.urandom(NONCE_BYTES)
+    said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
+    challenge = Welcome(Answer.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
+    await stream.send_all(challenge.encode())
+    proof = await _next_frame(stream, deframer)
+    return proof is not None and is_proven(verifier, said, nonce, proof)
 
 
 async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:

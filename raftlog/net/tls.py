@@ -27,14 +27,19 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import trio
 
+from shardkv.raftlog.net.access import Token, token_id
+
 T = TypeVar("T")
 
 FIRST_BYTE = b"\x16"
 """The first byte of a TLS connection. The first frame of a plain one is too short to begin with it."""
+NAME_WITHIN_BYTES = 1 << 10
+"""The `server_name` is looked for in so many bytes."""
 READ_BYTES = 64 << 10
 RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_SERVER_NAME = re.compile(rb"([0-9a-f]{16})\.shardkv")
 _UNKNOWN_ISSUER = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
 
 
@@ -44,9 +49,12 @@ class WrongCertificate(ConnectionError):
 
 class TlsStream(trio.abc.AsyncResource):
     """An encrypted connection. `raw` and `socket` are the connection below it. `certificate` is the hash of the
-    server's certificate. `seal` encrypts data; the results must be sent in the order of the calls."""
+    server's certificate. `seal` encrypts data; the results must be sent in the order of the calls. `name` is a caller's
+    `server_name`."""
 
-    def __init__(self, raw: trio.SocketStream, context: ssl.SSLContext, certificate: bytes = b"") -> None:
+    def __init__(
+        self, raw: trio.SocketStream, context: ssl.SSLContext, certificate: bytes = b"", name: str | None = None
+    ) -> None:
         self.raw = raw
         self.socket = raw.socket
         self.certificate = certificate
@@ -54,7 +62,7 @@ class TlsStream(trio.abc.AsyncResource):
         """If more than this arrives from now on, the connection is broken."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         server = context.protocol is ssl.PROTOCOL_TLS_SERVER
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server, server_hostname=name)
 
     async def shake_hands(self, queue: trio.Semaphore | None = None) -> None:
         """Do the TLS handshake. Must be called first. Raises `ConnectionError`.
@@ -182,10 +190,15 @@ class Certificate:
         served = self._served.current()
         return TlsStream(raw, served.context, served.hash)
 
+    @property
+    def problem(self) -> str:
+        """Why newer files were not used for the last connection; "" if there are none."""
+        return self._served.problem
+
     def status(self) -> dict[str, Any]:
         """When the first certificate in the files expires, in unix seconds, and why newer files are not used."""
         served = self._served.current()
-        return {"expires_s": served.expires_s, "file": served.file, "problem": self._served.problem}
+        return {"expires_s": served.expires_s, "file": served.file, "problem": self.problem}
 
 
 def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
@@ -283,6 +296,18 @@ def caller_context(ca: Path | None) -> ssl.SSLContext:
     return _authority(ca).current()
 
 
+def server_name(token: bytes) -> str:
+    """The name by which a caller asks for the server (SNI). It has the id of the caller's token, so the server knows
+    whose handshake this is before it works on it. Everybody on the way can read it."""
+    return f"{token.hex()}.shardkv"
+
+
+def named_token(first_bytes: bytes) -> bytes:
+    """The id in the `server_name` at the beginning of a connection; b"" if there is none."""
+    found = _SERVER_NAME.search(first_bytes)
+    return bytes.fromhex(found[1].decode()) if found else b""
+
+
 def is_near(stream: trio.SocketStream) -> bool:
     """Whether the other side is on this machine."""
     address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
@@ -291,12 +316,14 @@ def is_near(stream: trio.SocketStream) -> bool:
     return address.is_loopback
 
 
-async def encrypted(raw: trio.SocketStream, encrypt: bool | None, ca: Path | None = None) -> Stream:
-    """Encrypt a connection that this process made, if `encrypt` says so (see `Token`). Raises `OSError`."""
+async def encrypted(raw: trio.SocketStream, token: Token | None) -> Stream:
+    """Encrypt a connection that this process made, if `Token.encrypt` says so. Raises `OSError`."""
+    encrypt, ca = (None, None) if token is None else (token.encrypt, token.ca)
     if encrypt is False or (encrypt is None and is_near(raw)):
         return raw
+    name = None if token is None else server_name(token_id(token.verifier))
     try:
-        stream = TlsStream(raw, caller_context(ca))
+        stream = TlsStream(raw, caller_context(ca), name=name)
     except ValueError as error:
         raise WrongCertificate(str(error)) from error
     await stream.shake_hands()

@@ -51,7 +51,7 @@ from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, enc
 from shardkv.raftlog.messages import AppendEntries, Heartbeat, RequestVote
 from shardkv.raftlog.net import frames
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.tls import _expires_s
+from shardkv.raftlog.net.tls import _expires_s, named_token
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
@@ -134,6 +134,7 @@ def _frames(data: bytes) -> None:
         frames.Deframer().feed,
         request_line,
         lambda body: unpack_chunk(body, ("rows",)),
+        named_token,
     ]
     readers[data[0] % len(readers) if data else 0](data[1:])
 

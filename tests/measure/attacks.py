@@ -1,18 +1,29 @@
 """What other clients notice of an attack: `python -m tests.measure.attacks [SECONDS [ATTACK ...]]`.
 
 Each attack runs against the leader of a group of real processes, from a process of its own: a stranger, or a program
-whose token allows it to write. Meanwhile another program reads and writes. For each attack: the 99th percentile of its
-calls in milliseconds (the median and the worst of three rounds), how many calls failed, how much memory the leader took
-more at most, how many requests it answered, and whether it still leads.
+whose token allows it to write. Meanwhile another program reads and writes. Each of three rounds has a new cluster,
+because a process does not give back all memory. The columns:
+
+    calm ms, p99 ms   the 99th percentile of the other program's calls, before and during the attack: the median of the rounds
+    worst             the same during the attack, in the worst round. The next four are of the worst round, too
+    removed s         how long it takes to remove the attacker's token
+    failed            how many calls failed
+    connect ms        the longest time that a peer needs for a new connection with TLS
+    MiB more          how much more memory the leader takes
+    answers/s, leads  how many requests it answers, and whether it stays leader
+
+The variable LIMITS may have lines for the table `[limits]` of the peers, and ROUNDS another number of rounds.
 `python -m tests.measure.attacks ATTACK HOST:PORT` only attacks, until it is killed. The token is in SHARDKV_TOKEN.
 """
 
 from __future__ import annotations
 
 import os
+import ssl
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -23,16 +34,20 @@ import trio
 
 import shardkv
 from shardkv.errors import KvError
-from shardkv.protocol import Method, Put, encode_command
+from shardkv.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.net.access import Role, Token
-from shardkv.raftlog.net.address import Address, parse_address
+from shardkv.raftlog.net.access import Role, Token, token_id
+from shardkv.raftlog.net.address import Address, address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Hello, Kind, encode_batch, encode_request, frame
-from shardkv.raftlog.net.tcp_link import dial
+from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Hello, Kind, encode_batch, encode_request, frame
+from shardkv.raftlog.net.tcp_link import CONNECT_S, HandshakeRefused, dial
+from shardkv.raftlog.net.tls import server_name
+from shardkv.raftlog.node import NodeLimits
+from shardkv.redis_protocol import encode
+from shardkv.tokens import ASK_S
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.peer_calls import controller_client, network, peer_status
-from shardkv.tools.settings import new_token
+from shardkv.tools.settings import new_token, read_settings
 
 SECONDS = 4.0
 ROUNDS = 3
@@ -42,8 +57,7 @@ BIG = 1 << 20
 """Bytes of the largest value."""
 SLOW_S = 0.05
 CONNECTIONS = 40
-CALM_CLIENTS = 3
-"""Without an attack a leader has at most so many clients: the controller, and this program."""
+REDIS_PORT = 16379
 
 
 class Attacker:
@@ -68,12 +82,14 @@ class Attacker:
                     await send(stream)
             await trio.sleep(0.001)
 
-    async def flood(self, data: bytes, connections: int = 1) -> None:
+    async def flood(self, data: bytes, connections: int = 1, *, redis: bool = False) -> None:
         """Send the same requests for ever, and read what is answered."""
 
         async def send(stream: trio.abc.Stream) -> None:
             async def ask() -> None:
                 with suppress(trio.BrokenResourceError):
+                    if redis:
+                        await stream.send_all(encode([b"AUTH", self.token.text.encode()], 2))
                     while True:
                         await stream.send_all(data)
 
@@ -86,7 +102,7 @@ class Attacker:
 
         async with trio.open_nursery() as nursery:
             for _ in range(connections):
-                nursery.start_soon(lambda: self.again(send, known=True))
+                nursery.start_soon(lambda: self.again(send, known=not redis))
 
     async def nonsense(self) -> None:
         """A stranger: random bytes."""
@@ -106,6 +122,27 @@ class Attacker:
         async with trio.open_nursery() as nursery:
             for _ in range(1000):
                 nursery.start_soon(lambda: self.again(send, known=False))
+
+    async def handshakes(self, name: str | None = None) -> None:
+        """A stranger: a thousand connections that begin TLS, each again and again."""
+        hello = ssl.MemoryBIO()
+        with suppress(ssl.SSLWantReadError):
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname=name).do_handshake()
+        data = hello.read()
+
+        async def send(stream: trio.abc.Stream) -> None:
+            await stream.send_all(data)
+            await stream.receive_some(1)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(1000):
+                nursery.start_soon(lambda: self.again(send, known=False))
+
+    async def own_handshakes(self) -> None:
+        """A program: the same, in the name of its token."""
+        await self.handshakes(server_name(token_id(self.token.verifier)))
 
     async def empty_arrays(self) -> None:
         """A program: frames of 8 MiB full of empty arrays."""
@@ -154,6 +191,29 @@ class Attacker:
         """A program: thousands of puts at once, on forty connections."""
         await self.flood(requests(Method.WRITE, [0, 0, 0, 0, encode_command(Put(b"key", b"value", None))]), CONNECTIONS)
 
+    async def forbidden(self) -> None:
+        """A program: thousands of calls that its role does not allow, on forty connections."""
+        methods = Method.PEER_SHUTDOWN, Method.PEER_VIEW, Method.PEER_REPLACE, Method.MOVE
+        await self.flood(b"".join(requests(method, [], 250) for method in methods), CONNECTIONS)
+
+    async def large_puts(self) -> None:
+        """A program: puts of a megabyte, on forty connections."""
+        put = encode_command(Put(b"key", bytes(BIG - 1000), None))
+        await self.flood(requests(Method.WRITE, [0, 0, 0, 0, put], 1), CONNECTIONS)
+
+    async def transactions(self) -> None:
+        """A program: thousands of short transactions that change and return a megabyte."""
+        command = encode_command(Transact((), (AppendStep(b"big", b""), GetStep(b"big"))))
+        await self.flood(requests(Method.WRITE, [0, 0, 0, 0, command]), CONNECTIONS)
+
+    async def redis_gets(self) -> None:
+        """A program: gets of a megabyte, on 700 connections of Redis."""
+        await self.flood(100 * encode([b"GET", b"big"], 2), 700, redis=True)
+
+    async def redis_sets(self) -> None:
+        """A program: sets of a megabyte, on 150 connections of Redis."""
+        await self.flood(encode([b"SET", b"key", bytes(BIG - 1000)], 2), 150, redis=True)
+
     async def one_writer(self) -> None:
         """For comparison, not an attack: a program that makes one put after another."""
         put = encode_request(1, Method.WRITE, [0, 0, 0, 0, encode_command(Put(b"key", b"value", None))])
@@ -170,19 +230,26 @@ ATTACKS = [
     "one_writer",
     "nonsense",
     "silence",
+    "handshakes",
+    "own_handshakes",
     "empty_arrays",
     "nested_arrays",
     "half_requests",
     "large_reads",
     "scans",
+    "forbidden",
     "gets",
     "puts",
+    "large_puts",
+    "transactions",
+    "redis_gets",
+    "redis_sets",
 ]
 
 
-def requests(method: Method, args: list[object]) -> bytes:
-    """The same request a thousand times, as frames."""
-    return b"".join(encode_batch([encode_request(number, method, args) for number in range(1, 1001)]))
+def requests(method: Method, args: list[object], count: int = 1000) -> bytes:
+    """The same request many times, as frames."""
+    return b"".join(encode_batch([encode_request(number, method, args) for number in range(1, count + 1)]))
 
 
 async def others(where: tuple[str, ...], token: str, seconds: float) -> tuple[float, int]:
@@ -203,8 +270,9 @@ async def others(where: tuple[str, ...], token: str, seconds: float) -> tuple[fl
 
 
 def memory_mib(pid: int) -> float:
-    """What a process has in memory."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
+    """What a process has in memory, without the pages of files: the system takes those back when it needs them."""
+    resident, of_files = map(int, Path(f"/proc/{pid}/statm").read_text().split()[1:3])
+    return (resident - of_files) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 
 
 async def attack_from_outside(name: str, address: str, token: Token) -> None:
@@ -213,83 +281,134 @@ async def attack_from_outside(name: str, address: str, token: Token) -> None:
     await trio.run_process(words, env={**os.environ, "SHARDKV_TOKEN": token.text})
 
 
+class Tokens(NamedTuple):
+    """Of two programs that may write."""
+
+    attacker: Token
+    other: Token
+
+
 class Round(NamedTuple):
-    """What was seen during one attack. `answered` counts the requests of all programs, per second."""
+    """What was seen during one attack. `answered` counts the requests of all programs at the peer's own port, per second."""
 
     p99_ms: float
     failed: int
+    connect_ms: float
+    removed_s: float
     more_mib: float
     answered: float
     leads: bool
 
 
-async def one_round(
-    cluster: LocalCluster, rpc: RpcClient, name: str, tokens: tuple[Token, Token], seconds: float
-) -> Round:
-    """Attack the leader with the first token, while a program with the second one reads and writes."""
-    leader = await cluster.leader(1)
+async def peer_connects(address: str, secret: Token, times_ms: list[float]) -> None:
+    """Connect as a peer on another machine would, twice a second."""
+    while True:
+        began = perf_counter()
+        with suppress(OSError):
+            stream, _ = await dial(parse_address(address), Hello(Kind.CLIENT, gid=1), replace(secret, encrypt=True))
+            await stream.aclose()
+        times_ms.append(1e3 * (perf_counter() - began))
+        await trio.sleep(0.5)
+
+
+async def remove_token(rpc: RpcClient, controllers: tuple[str, ...], address: str, token: Token) -> float:
+    """Remove the attacker's token. Returns after how many seconds this peer refuses it."""
+    began = perf_counter()
+    await controller_client(rpc, controllers).withdraw("attacker")
+    while True:
+        try:
+            stream, _ = await dial(parse_address(address), Hello(Kind.CLIENT, gid=1), token)
+            await stream.aclose()
+        except OSError as error:
+            if isinstance(error, HandshakeRefused) and error.answer is Answer.DENIED:
+                return perf_counter() - began
+        await trio.sleep(SLOW_S)
+
+
+async def one_round(cluster: LocalCluster, rpc: RpcClient, name: str, tokens: Tokens, seconds: float) -> Round:
+    """Attack the leader with one token, while a program with the other one reads and writes."""
+    leader, manifest = await cluster.leader(1), cluster.manifest
     pid, address = cluster.process(leader).pid(), cluster.address(leader)
-    assert pid is not None
-    memory = [memory_mib(pid)]
+    redis = read_settings(cluster.folder / f"{leader}.toml").redis
+    assert pid is not None and redis is not None and manifest.secret is not None
+    memory, connects = [memory_mib(pid)], [0.0]
 
     async def watch() -> None:
         while True:
             memory.append(memory_mib(pid))
             await trio.sleep(SLOW_S)
 
+    before = await peer_status(rpc, address, 10)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)
-        if name != "nobody":
-            nursery.start_soon(attack_from_outside, name, address, tokens[0])
-            await others(cluster.manifest.controllers, tokens[1].text, START_S)
-        before = await peer_status(rpc, address, 10)
-        p99_ms, failed = await others(cluster.manifest.controllers, tokens[1].text, seconds)
+        port = address_text(redis) if name.startswith("redis") else address
+        nursery.start_soon(attack_from_outside, name, port, tokens.attacker)
+        await others(manifest.controllers, tokens.other.text, START_S)
+        begun = await peer_status(rpc, address, 10)
+        p99_ms, failed = await others(manifest.controllers, tokens.other.text, seconds)
         after = await peer_status(rpc, address, 10)
+        nursery.start_soon(peer_connects, address, manifest.secret, connects)
+        await trio.sleep(CONNECT_S + 0.1)
+        removed_s = await remove_token(rpc, manifest.controllers, address, tokens.attacker)
         nursery.cancel_scope.cancel()
-    assert before is not None and after is not None, "the leader does not answer"
-    while (status := await peer_status(rpc, address, 10)) and status["port"]["clients"] > CALM_CLIENTS:
-        await trio.sleep(0.2)  # the leader still works on what the attacker has sent
-    await trio.sleep(0.5)
-    answered = (after["port"]["answered"] - before["port"]["answered"]) / seconds
-    return Round(p99_ms, failed, max(memory) - memory[0], answered, after["role"] == "leader")
+    assert before is not None and begun is not None and after is not None, "the leader does not answer"
+    answered = (after["port"]["answered"] - begun["port"]["answered"]) / seconds
+    leads = (after["role"], after["term"]) == ("leader", before["term"])
+    return Round(p99_ms, failed, max(connects), removed_s, max(memory) - memory[0], answered, leads)
 
 
-def show(rounds: dict[str, list[Round]]) -> None:
-    """A line for each attack."""
-    calm_ms = median(one.p99_ms for one in rounds["nobody"])
-    print(f"{'':16}{'p99 ms':>8}{'ratio':>7}{'worst':>7}{'failed':>8}{'MiB more':>10}{'answers/s':>11}  leads")
-    for name, found in rounds.items():
-        p99, failed, more, answered, leads = zip(*found, strict=True)
-        times = f"{median(p99):8.1f}{median(p99) / calm_ms:7.1f}{max(p99):7.1f}"
-        print(
-            f"{name:16}{times}{sum(failed):8}{max(more):10.0f}{median(answered):11.0f}  {'yes' if all(leads) else 'no'}"
-        )
-
-
-async def measure(folder: Path, seconds: float, attacks: list[str]) -> None:
-    """Start a cluster, attack it, print the table, end it."""
-    cluster = LocalCluster(folder)
+async def in_new_cluster(folder: Path, name: str, seconds: float) -> tuple[float, Round]:
+    """Start a cluster, and attack it. The first result is the 99th percentile before the attack."""
+    cluster, layout = LocalCluster(folder), Layout(ctrl_peers=1, groups=1, shards=1, redis=REDIS_PORT)
     try:
-        await cluster.up(Layout(ctrl_peers=1, groups=1, shards=1))
-        manifest = cluster.manifest
-        program, other = new_token(), new_token()
+        with cluster.locked():
+            manifest = cluster.prepare(layout)
+        for peer in manifest.names(1):
+            with (folder / f"{peer}.toml").open("a") as settings:
+                settings.write(f"[limits]\n{os.environ.get('LIMITS', '')}\n")
+        await cluster.up(layout)
+        tokens = Tokens(new_token(), new_token())
         async with network(manifest.cluster, manifest.token) as rpc:
-            controllers = controller_client(rpc, manifest.controllers)
-            await controllers.grant("attacker", program, Role.WRITE)
-            await controllers.grant("other", other, Role.WRITE)
-            assert manifest.token is not None
-            async with shardkv.connect(manifest.controllers, token=manifest.token.text) as kv:
+            for user, token in tokens._asdict().items():
+                await controller_client(rpc, manifest.controllers).grant(user, token, Role.WRITE)
+            await trio.sleep(ASK_S + 0.5)
+            async with shardkv.connect(manifest.controllers, token=tokens.other.text) as kv:
                 await kv.put("big", os.urandom(BIG - 1000))
                 await kv.put_many({f"row {n}": b"value" for n in range(5000)})
-            await trio.sleep(3)
-            rounds: dict[str, list[Round]] = {name: [] for name in ("nobody", *attacks)}
-            for _ in range(ROUNDS):
-                for name, found in rounds.items():
-                    found.append(await one_round(cluster, rpc, name, (program, other), seconds))
-            show(rounds)
+            await trio.sleep(NodeLimits().flush_idle_s + 0.5)
+            calm = await others(manifest.controllers, tokens.other.text, seconds)
+            return calm[0], await one_round(cluster, rpc, name, tokens, seconds)
     finally:
         with trio.CancelScope(shield=True):
             await cluster.kill_all()
+
+
+def measure(seconds: float, attacks: list[str]) -> None:
+    """Print a line for each attack."""
+    titles = (
+        "calm ms",
+        "p99 ms",
+        "ratio",
+        "worst",
+        "removed s",
+        "failed",
+        "connect ms",
+        "MiB more",
+        "answers/s",
+        "leads",
+    )
+    print(" " * 16 + "".join(f"{title:>11}" for title in titles))
+    for name in attacks:
+        rounds = []
+        for _ in range(int(os.environ.get("ROUNDS", ROUNDS))):
+            with TemporaryDirectory() as folder:
+                calm_ms, found = trio.run(in_new_cluster, Path(folder), name, seconds)
+                rounds.append((calm_ms, *found))
+        calm, p99, failed, connect, removed, more, answered, leads = zip(*rounds, strict=True)
+        times = median(calm), median(p99), median(p99) / median(calm), max(p99), max(removed)
+        counts = sum(failed), max(connect), max(more), median(answered)
+        cells = [*(f"{one:.1f}" for one in times), *(f"{one:.0f}" for one in counts), "yes" if all(leads) else "no"]
+        print(f"{name:16}" + "".join(f"{cell:>11}" for cell in cells), flush=True)
 
 
 def main() -> None:
@@ -299,8 +418,7 @@ def main() -> None:
             attacker = Attacker(parse_address(address), Token.parse(os.environ["SHARDKV_TOKEN"]))
             trio.run(getattr(attacker, name))
         case [*seconds] if not seconds or (seconds[0].isdecimal() and set(seconds[1:]) <= set(ATTACKS)):
-            with TemporaryDirectory() as folder:
-                trio.run(measure, Path(folder), float(*seconds[:1]) or SECONDS, seconds[1:] or ATTACKS)
+            measure(float(*seconds[:1]) or SECONDS, seconds[1:] or ATTACKS)
         case _:
             sys.exit(__doc__)
 

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from shardkv import redis_commands, redis_server
+from shardkv import redis_commands, redis_connection, redis_server
 from shardkv.client import call_each, find_token
 from shardkv.errors import Unavailable
 from shardkv.protocol import MAX_STEPS, Code, DeleteStep, Transact
@@ -40,8 +40,9 @@ from shardkv.redis_commands import (
     glob,
     key_commands,
 )
+from shardkv.redis_connection import STRANGER_COMMANDS, Connection, Kept
 from shardkv.redis_protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
-from shardkv.redis_server import NAME_BYTES, STRANGER_COMMANDS, _Connection, _Kept
+from shardkv.redis_server import NAME_BYTES
 from shardkv.tools.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 
@@ -571,7 +572,7 @@ def test_commands_go_on_after_the_socket_was_full(shared: Cluster, monkeypatch: 
             raise BlockingIOError
         return os.write(fd, data)
 
-    monkeypatch.setattr(redis_server, "os", SimpleNamespace(read=os.read, write=write))
+    monkeypatch.setattr(redis_connection, "os", SimpleNamespace(read=os.read, write=write))
     assert asked(shared, b"PING\r\n" * 100 + b"QUIT\r\n").count(b"PONG") == 100
 
 
@@ -631,14 +632,14 @@ def test_one_token_may_not_take_all_connections(shared: Cluster, monkeypatch: py
 
 def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """By requests that never end, or replies that it does not read."""
-    cluster, reasons, close = Cluster(), queue.SimpleQueue[str](), _Connection.close
+    cluster, reasons, close = Cluster(), queue.SimpleQueue[str](), Connection.close
 
-    def seen(connection: _Connection, why: str = "") -> None:
+    def seen(connection: Connection, why: str = "") -> None:
         close(connection, why)
         if why:
             reasons.put(why)
 
-    monkeypatch.setattr(_Connection, "close", seen)
+    monkeypatch.setattr(Connection, "close", seen)
     try:
         server = cluster.redis_servers[LEADER]
         for kept in (server.arriving, server.unread):
@@ -654,7 +655,7 @@ def test_a_client_that_keeps_too_many_bytes_is_disconnected(monkeypatch: pytest.
 
 
 def test_who_has_kept_bytes_for_longest_is_disconnected_first() -> None:
-    kept, clients = _Kept(1_000_000), [Mock(token=b"a") for _ in range(3)]
+    kept, clients = Kept(1_000_000), [Mock(token=b"a") for _ in range(3)]
     for client, size in zip((*clients, clients[0]), (300_000, 300_000, 300_000, 500_000), strict=True):
         kept.note(client, size)
     assert [client.close.called for client in clients] == [True, False, False]

@@ -20,14 +20,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from shardkv import redis_server
+from shardkv import redis_connection, redis_server
 from shardkv.client import Row
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.redis_commands import KeyCalls, RedisError
+from shardkv.redis_connection import READABLE, Connection, Kept, Unread
 from shardkv.redis_protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
-from shardkv.redis_server import LARGE_AT_ONCE, LARGE_BYTES, READABLE, _Connection, _Kept, _Share
+from shardkv.redis_server import LARGE_AT_ONCE, LARGE_BYTES, _Share
 from shardkv.tools.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.shardkv.test_redis import LEADER, OTHER, asked, connected, logged_in, said
@@ -51,7 +52,7 @@ def test_a_refused_command_is_freed_at_once(cluster: Cluster) -> None:
     server, words = cluster.redis_servers[LEADER], [b"GET", b"a"]
     gc.collect(0)
     before = sys.getrefcount(words)
-    server.begin(_Connection(server, -1, 0), words)
+    server.begin(Connection(server, -1, 0), words)
     assert sys.getrefcount(words) == before
 
 
@@ -207,16 +208,51 @@ def test_what_was_read_is_not_kept(rest: bytes) -> None:
 
 def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
     server = cluster.redis_servers[LEADER]
-    connection = _Connection(server, -1, 0)
+    connection = Connection(server, -1, 0)
     connection.busy = True
     connection.give_back([b"ECHO", bytes(100_000)])
     connection.go_on()
     assert server.arriving._sizes[connection] > 100_000
 
 
-def keeping(cluster: Cluster, kept: _Kept, *tokens: bytes) -> list[_Connection]:
+def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """150 clients that set values of 1 MiB took 450 MB."""
+    monkeypatch.setattr(redis_connection, "ARRIVING_S", LIMIT_S)
+    places, command = ServerLimits().held_bytes_max // COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)
+    with ExitStack() as stack, connected(cluster) as client:
+        client.set("a", 1)
+        cluster.holding = True
+        connections = [stack.enter_context(logged_in(cluster, 2 * command + b"QUIT\n")) for _ in range(places + 3)]
+        held = [cluster.held.get(timeout=LIMIT_S) for _ in range(places)]
+        for _ in range(20):
+            assert client.ping()
+        assert cluster.held.empty()
+        cluster.holding = False
+        for request in held:
+            cluster.answer(request)
+        for connection in connections:
+            assert stack.enter_context(connection.makefile("rb")).read() == 4 * b"+OK\r\n"
+
+
+def test_long_commands_that_never_arrive_give_their_places_back(cluster: Cluster) -> None:
+    with ExitStack() as stack, connected(cluster) as client:
+        for _ in range(ServerLimits().held_bytes_max // COMMAND_BYTES):
+            assert stack.enter_context(logged_in(cluster, b"*1\r\n$100000\r\n")).recv(99) == b"+OK\r\n"
+        assert client.set("a", bytes(200_000))
+
+
+async def test_a_closed_connection_does_not_wait_for_a_place(cluster: Cluster) -> None:
+    connection = Connection(cluster.redis_servers[LEADER], -1, 0)
+    scope = connection._long = trio.CancelScope()
+    with trio.fail_after(LIMIT_S):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(connection.take_place, trio.Semaphore(0), scope)
+            connection.close()
+
+
+def keeping(cluster: Cluster, kept: Kept, *tokens: bytes) -> list[Connection]:
     """Connections that keep 100 KB each."""
-    connections = [_Connection(cluster.redis_servers[LEADER], -1, 0) for _ in tokens]
+    connections = [Connection(cluster.redis_servers[LEADER], -1, 0) for _ in tokens]
     for connection, token in zip(connections, tokens, strict=True):
         connection.token = token
         kept.note(connection, 100_000)
@@ -224,12 +260,12 @@ def keeping(cluster: Cluster, kept: _Kept, *tokens: bytes) -> list[_Connection]:
 
 
 async def test_the_token_that_keeps_most_loses_a_connection(cluster: Cluster) -> None:
-    connections = keeping(cluster, _Kept(250_000), b"a", b"b", b"b")
+    connections = keeping(cluster, Kept(250_000), b"a", b"b", b"b")
     assert [connection.closed.is_set() for connection in connections] == [False, True, False]
 
 
 async def test_only_a_client_without_progress_is_disconnected(cluster: Cluster) -> None:
-    unread = redis_server._Unread(250_000)
+    unread = Unread(250_000)
     connections = keeping(cluster, unread, b"a", b"b", b"b")
     assert [unread.full(token) for token in (b"b", b"c")] == [True, False]
     unread.close_stalled()

@@ -1,7 +1,7 @@
 """The sixteen attacks of SECURITY.md, each by the operator, by a program that may write, and by a stranger.
 
-All share one cluster. Its data peer has low limits, so that small bursts reach them. A peer logs at most `TROUBLES_MAX`
-different reasons in ten seconds, and these tests cause nearly so many.
+All share one cluster, and attack the leader of its group of three. That peer has low limits, so that small bursts reach
+them. A peer logs at most `TROUBLES_MAX` different reasons in ten seconds, and these tests cause nearly so many.
 """
 
 from __future__ import annotations
@@ -135,6 +135,19 @@ class Target:
             found: dict[str, Any] = line.call(Method.PEER_STATUS)[1]
         return found
 
+    def make_leader(self) -> None:
+        def leads() -> bool:
+            if self.status()["role"] == "leader":
+                return True
+            for address in self.cluster.addresses(1).values():
+                with ExitStack() as stack:
+                    line = Line(address, stack)
+                    line.greet(Hello(Kind.CLIENT), self.tokens[Role.PEER])
+                    line.call(Method.PEER_TRANSFER, 0)
+            return False
+
+        wait_for(leads)
+
     def logs(self, reason: str) -> None:
         wait_for(lambda: reason in self.cluster.process(PEER).log_file.read_text())
 
@@ -159,13 +172,14 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
             await kv.put_many({f"row {number}": bytes(1000) for number in range(300)})
         return writer
 
-    with ProcessCluster(tmp_path_factory.mktemp("attacked"), ctrl_peers=1, groups=1, replicas=1, shards=1) as cluster:
+    with ProcessCluster(tmp_path_factory.mktemp("attacked"), ctrl_peers=1, groups=1, replicas=3, shards=1) as cluster:
         yield Target(cluster, trio.run(prepare))
 
 
 @pytest.fixture
 def target(shared: Target) -> Iterator[Target]:
     """After each attack the cluster must serve, while the attacker's connections are still open."""
+    shared.make_leader()
     with shared.lines:
         yield shared
         shared.serves()

@@ -39,6 +39,7 @@ from shardkv.raftlog.net.frames import (
     frame,
 )
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import PAUSE_S, ServerLimits, TcpServer, _Share
 from shardkv.raftlog.net.tls import Stream
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld
@@ -306,6 +307,24 @@ async def test_a_program_with_many_connections_does_not_keep_out_another() -> No
         await requests.wait_count(2 + 10 * 300)
 
 
+async def test_large_requests_of_one_program_do_not_pile_up_before_those_of_another() -> None:
+    """128 puts of 1 MiB were let in, and the next put of another program waited for all of them."""
+    async with shared_port(ServerLimits()) as (connection, requests):
+        await (await connection(MODEST)).send_all(calls(6))
+        await requests.wait_count(1)
+        streams = [await connection(GREEDY) for _ in range(6)]
+        async with trio.open_nursery() as nursery:
+            for stream in streams:
+                nursery.start_soon(stream.send_all, calls(5, 1, bytes(600_000)))
+        await requests.wait_count(1 + 2)
+        await trio.sleep(0.1)
+        assert len(requests.taken) == 1 + 2
+        requests.taken[1].reply(None)
+        for stream in streams:  # also those that wait are told that the server is at work
+            assert decode_replies(Deframer().feed(bytes(await stream.receive_some(100)))[0])
+        await requests.wait_count(1 + 3)
+
+
 async def test_a_token_waits_after_a_fault_and_others_do_not(mock_clock: trio.testing.MockClock) -> None:
     async with shared_port(ServerLimits(turn_ms=50)) as (connection, requests):
         other, first, second = await connection(MODEST), await connection(GREEDY), await connection(GREEDY)
@@ -432,6 +451,30 @@ async def test_who_says_nothing_keeps_nobody_out() -> None:
         assert world.servers[0].connections == 3
 
 
+@pytest.mark.parametrize("flooder", [None, GREEDY], ids=["stranger", "program"])
+async def test_a_flood_does_not_close_a_slow_handshake_of_another_token(flooder: Token | None) -> None:
+    access = Access({GREEDY.verifier: Role.WRITE, OPERATOR.verifier: Role.PEER})
+    limits = ServerLimits(clients_max=2, connections_max=8, handshake_s=LIMIT_S)
+    server = TcpServer(CLUSTER, GID, 0, Requests(), access=access, limits=limits)
+    with trio.fail_after(LIMIT_S):
+        async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+            address = await nursery.start(server.serve, ("127.0.0.1", 0))
+            slow, meeting = (
+                await stack.enter_async_context(await trio.open_tcp_stream(*address)),
+                Meeting(CLIENT, OPERATOR),
+            )
+            await slow.send_all(meeting.hello)
+            proof = meeting.answer_to(decode_welcome(bytes(await slow.receive_some(512))[4:]))
+            for _ in range(50):
+                other = await stack.enter_async_context(await trio.open_tcp_stream(*address))
+                await other.send_all(Meeting(CLIENT, flooder).hello if flooder else b"\0")
+            while server.counts.cut["connections"] < 51 - 8:
+                await trio.sleep(0.01)
+            await slow.send_all(proof or b"")
+            assert decode_welcome(bytes(await slow.receive_some(512))[4:]).answer is Answer.WELCOME
+            nursery.cancel_scope.cancel()
+
+
 async def test_each_connection_of_a_flood_closes_another_one() -> None:
     """Those that came right after each other closed the same one, so there were more and more."""
     async with port(ServerLimits(clients_max=2, connections_max=3, handshake_s=10 * LIMIT_S)) as (world, _, _):
@@ -505,6 +548,20 @@ async def test_a_client_that_does_not_read_is_cut_off_when_its_replies_pile_up()
         while world.servers[0].clients:
             await trio.lowlevel.checkpoint()
         assert (await call(world, CLIENT))[1] == ""
+
+
+async def test_replies_that_cannot_wait_have_a_limit_for_all_clients_together() -> None:
+    limits = ServerLimits(unread_pause_bytes=1 << 20, unread_all_max=1 << 20, unread_bytes_max=32 << 20)
+    async with port(limits) as (world, requests, _):
+        streams = [(await call(world, CLIENT))[0] for _ in range(2)]
+        for stream, count, taken in zip(streams, (25, 15), (25, 40), strict=True):
+            await stream.send_all(calls(5, count))
+            await requests.wait_count(taken)
+        for request in requests.taken:
+            request.reply([bytes(1 << 20)])
+        await ended(streams[0])
+        await told(world, "too many replies are unread")
+        assert world.servers[0].counts.cut == {"unread": 1}
 
 
 async def test_a_client_that_reads_more_slowly_than_it_asks_gets_all_it_asked_for() -> None:

@@ -14,22 +14,23 @@ import trio
 import trio.testing
 from cryptography.hazmat.primitives import serialization
 
-from shardkv.raftlog.net import tcp_server, tls
-from shardkv.raftlog.net.access import Access, Role, Token
+from shardkv.raftlog.net import newcomers, tcp_server, tls
+from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Untrusted
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypted
+from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypted, server_name
 from shardkv.tools.settings import certificate_files
 from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate, certificate_text, signed
 
+PROGRAM = Token(bytes([9]) * 32)
 VALUE = b"a value that nobody else may read " * 40_000
 
 
 def server(own: Certificate | None, *, encrypt: bool | None = False, troubles: list[str] | None = None) -> TcpServer:
-    access = Access({SECRET.verifier: Role.PEER})
+    access = Access({SECRET.verifier: Role.PEER, PROGRAM.verifier: Role.WRITE})
     tell = [] if troubles is None else troubles
     return TcpServer(
         CLUSTER, GID, 0, Requests(), on_trouble=tell.append, access=access, certificate=own, encrypt=encrypt
@@ -52,7 +53,7 @@ class Between:
         if self.own is not None:
             near = self.own.serve(raw)
             await near.shake_hands()
-            far = await encrypted(there, True)
+            far = await encrypted(there, Token(bytes(32), encrypt=True))
         async with near, far, trio.open_nursery() as nursery:
             nursery.start_soon(self.copy, near, far, nursery.cancel_scope)
             nursery.start_soon(self.copy, far, near, nursery.cancel_scope)
@@ -69,12 +70,19 @@ class Between:
         scope.cancel()
 
 
-async def test_many_handshakes_at_once_do_not_hold_the_event_loop() -> None:
-    """900 of them in one pass took two seconds, and a stranger could make a group elect another leader."""
+def client_hello(name: str) -> bytes:
+    """The first bytes of a TLS connection."""
     context, hello = ssl.create_default_context(), ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
-        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="peer").do_handshake()
-    data, port = hello.read(), server(certificate("server"))
+        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname=name).do_handshake()
+    return hello.read()
+
+
+async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """900 of them in one pass took two seconds, and a stranger could make a group elect another leader. These have begun
+    one after another."""
+    monkeypatch.setattr(newcomers, "STRANGER_GAP_S", 0)
+    data, port = client_hello("peer"), server(certificate("server"))
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
             address = await nursery.start(port.serve, ("127.0.0.1", 0))
@@ -88,6 +96,29 @@ async def test_many_handshakes_at_once_do_not_hold_the_event_loop() -> None:
                 answered.append(sum(caller.socket.is_readable() for caller in callers))
             assert 4 < len(set(answered)) < 40, "neither all at once, nor one in each pass"
             nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("name", ["anybody", server_name(token_id(PROGRAM.verifier))], ids=["stranger", "program"])
+async def test_a_peer_gets_through_a_flood_of_handshakes(
+    mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """No time passes, so those that wait for their turn do so for ever. The newest ones are refused."""
+    monkeypatch.setattr(newcomers, "TLS_GAP_S", newcomers.STRANGER_GAP_S)
+    data, troubles, waiting = client_hello(name), list[str](), 90
+    port = server(certificate("server"), troubles=troubles)
+    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+        address = await nursery.start(port.serve, ("127.0.0.1", 0))
+        callers = []
+        while not troubles and len(callers) < waiting + 20:
+            callers.append(await stack.enter_async_context(await trio.open_tcp_stream(*address)))
+            await callers[-1].send_all(data)
+            await trio.testing.wait_all_tasks_blocked()
+        assert "too many TLS handshakes" in troubles[0] and len(callers) > waiting
+        answered = [number for number, caller in enumerate(callers) if caller.socket.is_readable()]
+        assert answered[-1] == len(callers) - 1 and len(answered) < 20
+        stream, _ = await dial(address, Hello(Kind.CLIENT, gid=GID), replace(SECRET, encrypt=True))
+        await stream.aclose()
+        nursery.cancel_scope.cancel()
 
 
 async def test_a_stranger_may_send_only_little(mock_clock: trio.testing.MockClock) -> None:
@@ -187,10 +218,10 @@ async def shown(address: tuple[str, int], ca: Path | None = None) -> bytes:
 
 async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not(tmp_path: Path) -> None:
     cert, key, ca = authority(tmp_path)
-    own = Certificate(cert, key, ca)
+    own, troubles = Certificate(cert, key, ca), list[str]()
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            address = await nursery.start(server(own).serve, ("127.0.0.1", 0))
+            address = await nursery.start(server(own, troubles=troubles).serve, ("127.0.0.1", 0))
             first = await shown(address, ca)
             signed(tmp_path, "server", datetime(2100, 1, 1))
             second = await shown(address, ca)
@@ -203,6 +234,7 @@ async def test_a_new_certificate_is_taken_without_a_restart_and_a_bad_one_is_not
             ):
                 spoil()
                 assert await shown(address, ca) == second and problem in own.status()["problem"]
+                assert any(problem in line for line in troubles)
                 with pytest.raises(ValueError, match=problem):
                     Certificate(cert, key, ca)
             signed(tmp_path, "server", datetime(2100, 1, 1))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -9,7 +10,7 @@ from datetime import datetime
 from functools import cache
 from pathlib import Path
 from random import Random
-from tempfile import NamedTemporaryFile
+from tempfile import mkstemp
 from typing import Any, Protocol
 
 import trio
@@ -57,10 +58,11 @@ def signed(folder: Path, name: str, expires: datetime) -> None:
 @cache
 def certificate(name: str) -> Certificate:
     """A server's."""
-    with NamedTemporaryFile("w", encoding="ascii") as file:
+    handle, path = mkstemp()
+    atexit.register(Path(path).unlink, missing_ok=True)
+    with open(handle, "w", encoding="ascii") as file:
         file.write(certificate_text(name))
-        file.flush()
-        return Certificate(Path(file.name))
+    return Certificate(Path(path))
 
 
 class Inbox:

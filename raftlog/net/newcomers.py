@@ -1,0 +1,93 @@
+"""The connections of a port that have not proved a token yet. Anybody can make thousands of them.
+
+A caller names its token in its first bytes: in its `Hello`, or with TLS in the `server_name`. That proves nothing, but a
+stranger does not know the ids of tokens. So connections are sorted by the token that they name, and limits hit those
+who cause the load.
+
+**The rule**: a flood delays and closes only connections that name the same token, or none. So peers get through.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+
+import trio
+
+from shardkv.raftlog.net.tcp_link import CONNECT_S
+
+STRANGER = b""
+"""Stands for all tokens that the server does not know."""
+TLS_GAP_S = 0.004
+"""The time between two TLS handshakes in the name of one token. Each takes 1 to 2 ms."""
+STRANGER_GAP_S = 0.02
+"""The same for all strangers together. They are served so that they can be told why they are refused."""
+TLS_BURST = 8
+"""After a pause, so many handshakes need not wait."""
+PASS_HANDSHAKES = 16
+"""The most steps of one token's TLS handshakes in one pass of the event loop. Handshakes that began at different times can
+go on at the same time."""
+
+
+class _Group:
+    """The newcomers that have named the same token."""
+
+    def __init__(self) -> None:
+        self.members: dict[Newcomer, None] = {}
+        """The oldest one is first."""
+        self.next_tls = -math.inf
+        self.steps = trio.Semaphore(PASS_HANDSHAKES)
+
+
+class Newcomers:
+    """All newcomers of one port."""
+
+    def __init__(self) -> None:
+        self.groups: defaultdict[bytes | None, _Group] = defaultdict(_Group)
+        """By the id of the token. Under None are those that have not named one yet."""
+
+    def close_one(self) -> bool:
+        """Close the oldest connection of the largest group. False if there is none.
+
+        Not the newest: that may be a peer whose first bytes are on their way."""
+        members = max((group.members for group in self.groups.values()), key=len, default={})
+        if not members:
+            return False
+        oldest = next(iter(members))
+        oldest.leave()  # now, or the next connection would close the same one
+        oldest.scope.cancel()
+        return True
+
+
+class Newcomer:
+    """One connection, until `leave`. To cancel `scope` closes it."""
+
+    def __init__(self, all_: Newcomers, scope: trio.CancelScope) -> None:
+        self.scope = scope
+        self._groups = all_.groups
+        self._group = self._groups[None]
+        self._group.members[self] = None
+
+    def names(self, token: bytes) -> None:
+        """It has named a token that the server knows, or `STRANGER`."""
+        if self in self._group.members:
+            self.leave()
+            self._group = self._groups[token]
+            self._group.members[self] = None
+
+    def leave(self) -> None:
+        """It has proved its token, or is closed."""
+        self._group.members.pop(self, None)
+
+    async def wait_for_tls(self, token: bytes) -> trio.Semaphore | None:
+        """Wait until its TLS handshake may begin. Returns the queue for `TlsStream.shake_hands`. Returns None at once if
+        so many wait that the caller would give up before its turn: the newest ones are refused."""
+        self.names(token)
+        group, now = self._group, trio.current_time()
+        gap_s = STRANGER_GAP_S if token == STRANGER else TLS_GAP_S
+        turn = max(group.next_tls, now - (TLS_BURST - 1) * gap_s)
+        if turn > now + 0.9 * CONNECT_S:
+            return None
+        group.next_tls = turn + gap_s
+        await trio.sleep_until(turn)
+        return group.steps
