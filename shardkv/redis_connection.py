@@ -9,6 +9,7 @@ import os
 import select
 from collections import Counter
 from collections.abc import Sequence
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -26,6 +27,8 @@ TOGETHER, TOGETHER_BYTES = 64, 256 << 10
 """The most commands of one connection, and their bytes, that are done together."""
 UNREAD_TIMES = 8
 """Replies to writes and ECHO cannot wait. With them, so many times `unread_all_max` may be unread."""
+PLACE_S = 3.0
+"""A long command that has no place after this time is refused. Its client would soon give up, and send it again."""
 ARRIVING_S = 1.0
 """A long command that has not arrived after this time gives its place to the next one. Then only `Kept` limits it."""
 STRANGER_COMMANDS = 16
@@ -268,13 +271,17 @@ class Connection:
 
     async def take_place(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
         """Go on with a long command when there is a place, and keep that until the command is done."""
-        with scope:
+        with scope, trio.move_on_after(PLACE_S) as waiting:
             async with places:
+                waiting.deadline = inf
                 self.finish([])
                 with trio.move_on_after(ARRIVING_S):
                     await self._moved.park()
                 if self.busy and not self._long:
                     await self._moved.park()
+                return
+        self.reader.drop()
+        self.finish([])
 
     def give_back(self, words: list[bytes]) -> None:
         """The next command is to be this one again."""

@@ -38,6 +38,9 @@ class CommandReader:
         """How many bytes the next word lacks."""
         self.too_long_name = b""
         """How the last command began that became `TOO_LONG`."""
+        self.was_dropped = False
+        """Whether `drop` was the reason for that."""
+        self._drops = False
         self._data = b""
         self._at = 0
         """Where the next command begins in the data, or its next word. After a long word this may be still to come."""
@@ -66,6 +69,10 @@ class CommandReader:
         self._data = self._data[self._at :] + data if self._at < len(self._data) else data
         self._at = skip
 
+    def drop(self) -> None:
+        """Skip the rest of the incomplete command, as if it were too long."""
+        self._drops = self._count > 0
+
     def next(self) -> list[bytes] | None:
         """The next command, which may be empty. None if it is not complete. Raises `RedisError` if this is none, and then
         each time."""
@@ -89,7 +96,7 @@ class CommandReader:
         for _ in range(self._count - len(words) - self._skipped):
             end = data.find(b"\r\n", at, at + NUMBER_BYTES)
             length = _number(data, at, end, b"$") if end > 0 else -1
-            if not 0 <= length <= room:
+            if not 0 <= length <= room or self._drops:
                 if end < 0 and size - at < NUMBER_BYTES:
                     break
                 if self._stranger or not 0 <= length <= SKIPPED_BYTES:
@@ -110,6 +117,7 @@ class CommandReader:
         self._words, self._count, self.wanted = [], 0, 0
         if self._skipped:
             self._skipped, self.too_long_name = 0, words[0][:NUMBER_BYTES] if words else b""
+            self.was_dropped, self._drops = self._drops, False
             return [TOO_LONG]
         return words
 

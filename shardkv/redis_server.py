@@ -410,6 +410,8 @@ class RedisServer:
                 connection.finish([error_of(Maybe(fields[0]))] * len(actions))
             elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
                 self._nursery.start_soon(self._ask_client, connection, actions)
+            else:
+                connection.finish([])
 
         self._asked.append(_Request(method, args, connection.token, answered))
         return True
@@ -666,6 +668,8 @@ def _discard(connection: Connection) -> str:
 
 
 def _too_long(connection: Connection) -> str:
+    if connection.reader.was_dropped:
+        raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
     most = connection.reader.limit_bytes / (1 << 20)
     raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
 

@@ -22,6 +22,8 @@ TLS_GAP_S = 0.004
 """The time between two TLS handshakes in the name of one token. Each takes 1 to 2 ms."""
 STRANGER_GAP_S = 0.02
 """The same for all strangers together. They are served so that they can be told why they are refused."""
+WAIT_S = CONNECT_S / 4
+"""The longest wait for such a turn. The caller needs the rest of its time for four round trips."""
 TLS_BURST = 8
 """After a pause, so many handshakes need not wait."""
 PASS_HANDSHAKES = 16
@@ -81,12 +83,12 @@ class Newcomer:
 
     async def wait_for_tls(self, token: bytes) -> trio.Semaphore | None:
         """Wait until its TLS handshake may begin. Returns the queue for `TlsStream.shake_hands`. Returns None at once if
-        so many wait that the caller would give up before its turn: the newest ones are refused."""
+        too many wait (`WAIT_S`): the newest ones are refused."""
         self.names(token)
         group, now = self._group, trio.current_time()
         gap_s = STRANGER_GAP_S if token == STRANGER else TLS_GAP_S
         turn = max(group.next_tls, now - (TLS_BURST - 1) * gap_s)
-        if turn > now + 0.9 * CONNECT_S:
+        if turn > now + WAIT_S:
             return None
         group.next_tls = turn + gap_s
         await trio.sleep_until(turn)

@@ -63,8 +63,6 @@ STRANGER_BYTES = 8 << 10
 """The most bytes that a caller may send with TLS before it has proved its token."""
 SHARED_BYTES = 16 << 10
 """While other tokens are served too, about this many bytes of requests are handled at a stretch."""
-SHARED_UNANSWERED_BYTES = 1 << 20
-"""While other tokens are served too, a token with so many bytes of unanswered requests waits."""
 PAUSE_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 REQUEST_BYTES = 1 << 10
@@ -78,8 +76,8 @@ LARGE_BYTES = 64 << 10
 """A client with more bytes than this in unanswered requests is told that the server is working on them ..."""
 AT_WORK_S = 0.2
 """... at most this often, whenever a request of that size is answered."""
-MANY_UNREAD_BYTES = 512 << 10
-"""A client with fewer unread bytes than this, and one reply, is never disconnected for them."""
+PILED_BYTES = 512 << 10
+"""A client that has to wait may get so many bytes of replies that cannot be postponed, whatever others have."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
 NO_TOKEN = "this cluster wants a token: set SHARDKV_TOKEN to one that `shardkv token add` has made"
 
@@ -101,6 +99,8 @@ class ServerLimits:
     """How long the server works for one token before others have their turn. See `_Share`."""
     turn_requests: int = 64
     """How many requests of one token it takes in that turn. With fewer, others wait less and a busy token gets less done."""
+    turn_bytes: int = 8 << 20
+    """The same for the bytes of its unanswered requests. A longer request is taken alone."""
     clients_max: int = 896
     """The most clients. It is lower than `connections_max`, so there is always room for peers. A sixteenth of the
     places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
@@ -120,7 +120,7 @@ class ServerLimits:
     unread_bytes_max: int = 64 << 20
     """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
     requests that were already read are still answered. If all clients together have this much more than
-    `unread_all_max`, the one with the most is disconnected."""
+    `unread_all_max`, the token with the most loses the clients whose replies pile up."""
     arriving_bytes_max: int = 64 << 20
     """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
     limit, the token with the most such bytes loses the client whose request began first."""
@@ -199,13 +199,14 @@ class _Share:
     """What the server does for the clients of one token, so that others get their part.
 
     **The rule**: while the server also serves other tokens, one token gets at most half of its time, and has at most
-    `2 * turn_requests` unanswered requests, or `SHARED_UNANSWERED_BYTES` and one batch. Its clients wait in a queue, which
+    `2 * turn_requests` unanswered requests, or `turn_bytes` and one batch. Its clients wait in a queue, which
     each passes with one batch.
     """
 
     def __init__(self, limits: ServerLimits, worked_s: Callable[[], float] = thread_time) -> None:
         self._turn_s = limits.turn_ms / 1000
         self._turn_requests = limits.turn_requests
+        self._turn_bytes = limits.turn_bytes
         self._worked_s = worked_s
         self._even_at = 0.0
         """When the others have had as much time as this token."""
@@ -230,7 +231,7 @@ class _Share:
         return self._even_at - trio.current_time() > self._turn_s
 
     def _is_full(self) -> bool:
-        return self.unanswered >= self._turn_requests or self.unanswered_bytes >= SHARED_UNANSWERED_BYTES
+        return self.unanswered >= self._turn_requests or self.unanswered_bytes >= self._turn_bytes
 
     async def wait(self, others: Callable[[], bool]) -> None:
         """Wait until it is this token's turn, and the caller's among its clients, as long as there are `others`."""
@@ -268,11 +269,13 @@ class _Client:
         self.outbox = Outbox(limits.unread_bytes_max)
         self.outstanding = 0
         self.outstanding_bytes = 0
-        self.held_bytes = 0
-        """The length of its long frame that has arrived and waits for its turn."""
+        self.queued = False
+        """It has sent something that waits for its token's turn."""
         self.heard_at = trio.current_time()
         self.closed = False
         self._left = False
+        self._piled_bytes = 0
+        """See `PILED_BYTES`."""
         self._postponed: list[tuple[Callable[[], None], int]] = []
         self._limits = limits
         self._troubles = troubles
@@ -312,19 +315,23 @@ class _Client:
         except CodecError as error:
             self.cut(f"a reply can't be sent: {error}")
             return False
+        self._piled_bytes = self._piled_bytes + len(data) if self.outbox.size_bytes and self.full else 0
+        if self._piled_bytes > PILED_BYTES and self._token_keeps_too_much():
+            self.cut("too many replies are unread, and its token has the most", about="unread")
+            return False
         if not self.outbox.put(data):
             self.cut(f"it does not read its replies: {self.outbox.size_bytes} bytes wait", about="unread")
             return False
-        if self.outbox.size_bytes - len(data) >= MANY_UNREAD_BYTES:
-            self._limit_all_unread()
         self._answered(self, size)
         return True
 
-    def _limit_all_unread(self) -> None:
+    def _token_keeps_too_much(self) -> bool:
         """Replies to writes cannot be postponed. Without this, each of many clients could keep `unread_bytes_max`."""
-        if self._counts.unread_bytes() > self._limits.unread_all_max + self._limits.unread_bytes_max:
-            greatest = max(self._counts.open, key=lambda client: client.outbox.size_bytes)
-            greatest.cut("too many replies are unread, and it has the most", about="unread")
+        by_token: Counter[bytes] = Counter()
+        for client in self._counts.open:
+            by_token[client.token] += 0 if client.closed else client.outbox.size_bytes
+        most = self._limits.unread_all_max + self._limits.unread_bytes_max
+        return by_token.total() > most and by_token[self.token] == max(by_token.values())
 
     def limit_time(self, deadline: float) -> None:
         """Close the connection at this time."""
@@ -539,13 +546,13 @@ class TcpServer:
             self.flush()
 
     def _large_answered(self) -> None:
-        """Tell all clients with large requests that the server is working on them. Otherwise they would time out and
-        send them again, which takes even longer."""
+        """Tell all clients with large or queued requests that the server is working on them. Otherwise they would time out
+        and send them again, which takes even longer."""
         now = trio.current_time()
         if now >= self._say_at_work_from:
             self._say_at_work_from = now + AT_WORK_S
             for client in self._open:
-                if client.outstanding_bytes >= LARGE_BYTES or client.held_bytes:
+                if client.outstanding_bytes >= LARGE_BYTES or client.queued:
                     client.say_at_work()
 
     def status(self) -> dict[str, Any]:
@@ -798,14 +805,15 @@ class TcpServer:
         with suppress(trio.BrokenResourceError):
             while not client.closed and (data := await stream.receive_some(RECEIVE_BYTES)):
                 while share.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
+                    client.queued = True
                     await trio.sleep(PAUSE_S)
-                client.held_bytes = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
-                share.held_bytes += client.held_bytes
+                client.queued = False
+                held = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
+                share.held_bytes += held
                 try:
                     await self._take_requests(bytes(data), deframer, client, sink)
                 finally:
-                    share.held_bytes -= client.held_bytes
-                    client.held_bytes = 0
+                    share.held_bytes -= held
                 await client.wait_room()
 
     async def _take_requests(self, data: bytes, deframer: Deframer, client: _Client, sink: RequestSink) -> None:
@@ -814,7 +822,9 @@ class TcpServer:
         batches = self._decoded(client, deframer, data, others)
         while True:
             if others:
+                client.queued = True
                 await client.share.wait(lambda: trio.current_time() < self._others_until)
+                client.queued = False
             while self._pass.spent_s > PASS_S:
                 await self._pass.wait()
             began, worked_s = trio.current_time(), thread_time() if others else 0.0

@@ -32,6 +32,7 @@ from shardkv.redis_server import LARGE_AT_ONCE, LARGE_BYTES, _Share
 from shardkv.tools.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.shardkv.test_redis import LEADER, OTHER, asked, connected, logged_in, said
+from tests.tools.test_sixteen_attacks import wait_for
 
 
 @pytest.fixture
@@ -218,6 +219,7 @@ def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
 def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """150 clients that set values of 1 MiB took 450 MB."""
     monkeypatch.setattr(redis_connection, "ARRIVING_S", LIMIT_S)
+    monkeypatch.setattr(redis_connection, "PLACE_S", LIMIT_S)
     places, command = ServerLimits().held_bytes_max // COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)
     with ExitStack() as stack, connected(cluster) as client:
         client.set("a", 1)
@@ -232,6 +234,28 @@ def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytes
             cluster.answer(request)
         for connection in connections:
             assert stack.enter_context(connection.makefile("rb")).read() == 4 * b"+OK\r\n"
+
+
+def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    places, server = ServerLimits().held_bytes_max // COMMAND_BYTES, cluster.redis_servers[LEADER]
+    with connected(cluster) as client:
+        client.set("a", 1)
+        cluster.holding = True
+        connections = [logged_in(cluster, encode([b"SET", b"a", bytes(70_000)], 2)) for _ in range(places)]
+        held = [cluster.held.get(timeout=LIMIT_S) for _ in range(places)]
+        cluster.holding = False
+        with monkeypatch.context() as patch:
+            patch.setattr(redis_connection, "PLACE_S", 0.01)
+            assert "too many long commands" in said(client, "SET", "a", bytes(200_000))
+        assert client.get("a") == b"1"
+        for connection in connections:
+            connection.close()  # with an unread reply, so it is a reset
+        wait_for(lambda: len(server._open) == 1)
+        for request in held:
+            cluster._token.run_sync_soon(request.reply, [Code.LATER])
+        assert client.set("a", bytes(200_000))
 
 
 def test_long_commands_that_never_arrive_give_their_places_back(cluster: Cluster) -> None:

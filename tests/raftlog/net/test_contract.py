@@ -179,11 +179,14 @@ async def _replies(wait: Callable[[float], Awaitable[Any]], expected: str) -> No
 @both
 def test_a_reply_after_the_deadline_is_dropped_and_the_next_call_gets_its_own(kind: str) -> None:
     async def body(world: World) -> None:
-        requests = Requests(None)
+        requests = Requests(lambda request: "first")
         await world.start(0, requests)
         rpc = await world.rpc()
+        await call(rpc, world, 0, "first")  # to connect may take longer than the next call has
+        requests.answer = None
         await failure(rpc, world, 0, "late", timeout_s=0.05)
-        requests.taken[0].reply("late")
+        await requests.wait_count(2)
+        requests.taken[1].reply("late")
         requests.answer = lambda request: request.args[0]
         assert await call(rpc, world, 0, "next") == "next"
 

@@ -307,22 +307,24 @@ async def test_a_program_with_many_connections_does_not_keep_out_another() -> No
         await requests.wait_count(2 + 10 * 300)
 
 
-async def test_large_requests_of_one_program_do_not_pile_up_before_those_of_another() -> None:
+async def test_large_requests_of_one_program_do_not_pile_up_before_those_of_another(
+    mock_clock: trio.testing.MockClock,
+) -> None:
     """128 puts of 1 MiB were let in, and the next put of another program waited for all of them."""
-    async with shared_port(ServerLimits()) as (connection, requests):
+    async with shared_port(ServerLimits(turn_bytes=1 << 20, turn_ms=1000)) as (connection, requests):
         await (await connection(MODEST)).send_all(calls(6))
         await requests.wait_count(1)
-        streams = [await connection(GREEDY) for _ in range(6)]
-        async with trio.open_nursery() as nursery:
-            for stream in streams:
-                nursery.start_soon(stream.send_all, calls(5, 1, bytes(600_000)))
-        await requests.wait_count(1 + 2)
-        await trio.sleep(0.1)
-        assert len(requests.taken) == 1 + 2
+        streams = [await connection(GREEDY) for _ in range(3)]
+        for taken, stream in enumerate(streams[:2], 2):
+            await stream.send_all(calls(5, 1, bytes(600_000)))
+            await requests.wait_count(taken)
+        await streams[2].send_all(calls(5))
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert len(requests.taken) == 3
         requests.taken[1].reply(None)
-        for stream in streams:  # also those that wait are told that the server is at work
-            assert decode_replies(Deframer().feed(bytes(await stream.receive_some(100)))[0])
-        await requests.wait_count(1 + 3)
+        assert decode_replies(bytes(await streams[2].receive_some(100))[4:]) == [(AT_WORK, None)]
+        mock_clock.jump(2)
+        await requests.wait_count(4)
 
 
 async def test_a_token_waits_after_a_fault_and_others_do_not(mock_clock: trio.testing.MockClock) -> None:
@@ -551,17 +553,18 @@ async def test_a_client_that_does_not_read_is_cut_off_when_its_replies_pile_up()
 
 
 async def test_replies_that_cannot_wait_have_a_limit_for_all_clients_together() -> None:
+    """The token that has the most loses a client, and no other token does."""
     limits = ServerLimits(unread_pause_bytes=1 << 20, unread_all_max=1 << 20, unread_bytes_max=32 << 20)
-    async with port(limits) as (world, requests, _):
-        streams = [(await call(world, CLIENT))[0] for _ in range(2)]
-        for stream, count, taken in zip(streams, (25, 15), (25, 40), strict=True):
-            await stream.send_all(calls(5, count))
-            await requests.wait_count(taken)
+    async with shared_port(limits) as (connection, requests):
+        taken = 0
+        for token, count in ((GREEDY, 25), (MODEST, 15), (GREEDY, 15)):
+            await (await connection(token)).send_all(calls(5, count))
+            await requests.wait_count(taken := taken + count)
+        last = [requests.taken[number] for number in (24, 39, 54)]
         for request in requests.taken:
-            request.reply([bytes(1 << 20)])
-        await ended(streams[0])
-        await told(world, "too many replies are unread")
-        assert world.servers[0].counts.cut == {"unread": 1}
+            if request not in last:
+                request.reply([bytes(1 << 20)])
+        assert [request.gone for request in last] == [False, False, True]
 
 
 async def test_a_client_that_reads_more_slowly_than_it_asks_gets_all_it_asked_for() -> None:

@@ -104,7 +104,7 @@ async def test_a_peer_gets_through_a_flood_of_handshakes(
 ) -> None:
     """No time passes, so those that wait for their turn do so for ever. The newest ones are refused."""
     monkeypatch.setattr(newcomers, "TLS_GAP_S", newcomers.STRANGER_GAP_S)
-    data, troubles, waiting = client_hello(name), list[str](), 90
+    data, troubles, waiting = client_hello(name), list[str](), 25
     port = server(certificate("server"), troubles=troubles)
     async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         address = await nursery.start(port.serve, ("127.0.0.1", 0))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -60,7 +61,7 @@ def certificate(name: str) -> Certificate:
     """A server's."""
     handle, path = mkstemp()
     atexit.register(Path(path).unlink, missing_ok=True)
-    with open(handle, "w", encoding="ascii") as file:
+    with os.fdopen(handle, "w", encoding="ascii") as file:
         file.write(certificate_text(name))
     return Certificate(Path(path))
 
