@@ -72,22 +72,14 @@ def _no_tag(*found: Any) -> Any:
 _NO_TAGS = dict.fromkeys((*range(64), 100, 256, 258, 260, 261, 1004, 43000, 55799), _no_tag)
 """The tags that cbor2 would decode by itself. All others go to `tag_hook`."""
 
-_TWO_ITEMS = b"\x82"
-_MARK = hash("the end of a value").to_bytes(8, "big", signed=True)
-"""A random number for each process, because Python makes the hashes of strings random."""
-_MARK_ENCODED = cbor2.dumps(_MARK)
-
-LONG_BYTES = 64 << 10
-"""Longer data is read as a file."""
 _LIMITS: dict[str, Any] = {
     "tag_hook": _no_tag,
     "semantic_decoders": _NO_TAGS,
-    "max_depth": MAX_DEPTH + 1,
+    "max_depth": MAX_DEPTH,
     "allow_indefinite": False,
     "allow_duplicate_keys": False,
     "strict_hashable_types": True,
 }
-_LONG_LIMITS = {**_LIMITS, "max_depth": MAX_DEPTH}
 
 
 def dumps(value: Any) -> bytes:
@@ -160,23 +152,16 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     """Decode exactly one value. Raises `CodecError`, also if more bytes follow or if there are more than `items_max`
     items.
 
-    cbor2 ignores what follows a value, unless it reads from a file, which takes twice as long. So `data` is decoded
-    as the first of two items. The second one is a number that only this process knows. It comes out right only if
-    `data` is exactly one value. For long data, copying would take longer than the file does.
+    The data is read as a file, because `cbor2.loads` ignores what follows a value.
     """
     if items_max is not None and len(data) > items_max:
         find_end(data, 0, items_max)
+    file = BytesIO(data)
     try:
-        if len(data) < LONG_BYTES:
-            value, mark = cbor2.loads(b"".join((_TWO_ITEMS, data, _MARK_ENCODED)), **_LIMITS)
-            whole = mark == _MARK
-        else:
-            file = BytesIO(data)
-            value = cbor2.CBORDecoder(file, **_LONG_LIMITS).decode()
-            whole = file.tell() == len(data)
+        value = cbor2.CBORDecoder(file, **_LIMITS).decode()
     except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError) as error:
         raise CodecError(f"not CBOR: {error}") from error
-    if not whole:
+    if file.tell() != len(data):
         raise CodecError("there are bytes after the value")
     return value
 

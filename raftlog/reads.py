@@ -37,6 +37,10 @@ SLICE_S = 0.004
 LONG_SLICE_S = 0.001
 """... and no further long read after this time. One page of a scan may take longer."""
 
+SWEEP_READS, SWEEP_S = 256, 0.1
+"""While more long reads than this wait, those of callers that have left are removed after each such time. They count for no
+limit, and their arguments take memory."""
+
 _UNREAD: Any = object()
 
 
@@ -84,6 +88,14 @@ class FairQueue:
             self._queues[token] = queue
         return read
 
+    def sweep(self) -> None:
+        """Remove the reads whose callers have left."""
+        for token, queue in list(self._queues.items()):
+            self._queues[token] = deque(read for read in queue if read.caller is None or not read.caller.gone)
+            self._count -= len(queue) - len(self._queues[token])
+            if not self._queues[token]:
+                del self._queues[token]
+
 
 class NodeReads:
     """The reads of a node (see the head of this module). The core gets one list for all reads of a turn, and the list
@@ -104,6 +116,7 @@ class NodeReads:
         """How many small reads wait for an answer."""
         self._long_from = float("-inf")
         """When writes and small reads have had as much time as the last long reads took."""
+        self._sweep_from = float("-inf")
 
     def __bool__(self) -> bool:
         """Some reads wait for a turn."""
@@ -170,6 +183,9 @@ class NodeReads:
         """A write needs several turns, and must not wait for a page of a scan before each of them."""
         node = self._node
         began = node.clock()
+        if len(self.long) > SWEEP_READS and began >= self._sweep_from:
+            self._sweep_from = began + SWEEP_S
+            self.long.sweep()
         if began >= self._long_from or not (self.waiting or node.rsm.waiters):
             self._answer_some(self.long, view, LONG_SLICE_S)
             ended = node.clock()

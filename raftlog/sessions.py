@@ -76,6 +76,8 @@ CHANGED_MAX = 1024
 """How many changed sessions are kept in memory at most. To write them takes a few milliseconds."""
 KNOWN_MAX = 8192
 """How many decoded sessions are kept in memory, to save time. So many that have changed are written at the latest."""
+KEPT_BYTES = 4 << 20
+"""The same two limits for the bytes of their rows. One session can have 128 KiB."""
 
 _SCOPE = Struct(">QQQ16s")
 _HEAD = Struct(">QQQ")
@@ -231,6 +233,8 @@ class Sessions:
         """The sessions that have changed, by scope and client."""
         self._known: dict[bytes, _Row] = {}
         """Decoded sessions. They can be used if their row in the table is still the same."""
+        self._read_bytes = self._written_bytes = 0
+        """Of the rows that came into `_changed`, and into `_known`."""
 
     def apply(self, op: Operation, at: AppliedAt) -> bytes:
         """Apply one operation of the entry at `at`, and return the encoded reply."""
@@ -258,7 +262,7 @@ class Sessions:
             self._changed[key] = row
             if not machine.settles_late:
                 self.settle()
-            elif len(self._changed) > CHANGED_MAX:
+            elif len(self._changed) > CHANGED_MAX or self._read_bytes > KEPT_BYTES:
                 self._write_sessions()
             return reply
         if isinstance(verdict, SessionRefusal):
@@ -269,6 +273,7 @@ class Sessions:
         payload = self._txn.get(SESSIONS, key)
         if payload is None:
             return None
+        self._read_bytes += len(payload)
         row = self._known.get(key)
         if row is None or row.payload != payload:
             row = _Row(_own(key, payload), payload, _hash(key[-8:], payload))
@@ -302,10 +307,13 @@ class Sessions:
             row.hash = _hash(key[-8:], row.payload)
             counted.hash += row.hash
             self._txn.put(SESSIONS, key, row.payload)
-        if len(self._known) > KNOWN_MAX:
-            self._known.clear()
+            self._written_bytes += len(row.payload)
         self._known.update(self._changed)
         self._changed.clear()
+        self._read_bytes = 0
+        if len(self._known) > KNOWN_MAX or self._written_bytes > KEPT_BYTES:
+            self._known.clear()
+            self._written_bytes = 0
 
 
 def apply_operation(

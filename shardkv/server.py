@@ -14,7 +14,7 @@ from typing import Any
 import trio
 
 from shardkv.kv_machine import VersionedMachine
-from shardkv.protocol import WATCH_S, Code, Method, bad_request, error
+from shardkv.protocol import MAX_PAGE_ROWS, WATCH_S, Code, Method, bad_request, error
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import (
     Applied,
@@ -37,12 +37,28 @@ WRITES = frozenset((Method.WRITE, Method.MOVE))
 LEADER_READS = frozenset((Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL))
 ANYWHERE_READS = frozenset((Method.READ_SHARD, Method.STATUS))
 
+_READS = LEADER_READS | ANYWHERE_READS | {Method.WATCH}
+
+ARGUMENT_BYTES = 1 << 10
+"""No argument of a read is longer."""
 COMMAND_BYTES_MAX = MAX_ENTRY_BYTES - 256
 """The longest command. An entry must have room for it and its numbers."""
 
-_GET, _TTL, _MOVE = Method.GET, Method.TTL, Method.MOVE  # Python 3.11 takes long to find the member of an enum
+# Python 3.11 takes long to find the member of an enum.
+_GET, _TTL, _WATCH, _MOVE = Method.GET, Method.TTL, Method.WATCH, Method.MOVE
 
 Extra = Callable[[Request], None]
+
+
+def _may_wait(args: list[Any]) -> bool:
+    """Whether the arguments of a read are a few numbers and short bytes, or one list of keys. The machine checks them only
+    at the read's turn. Until then others could take 70 times the memory that the port has counted."""
+    if len(args) == 1 and type(keys := args[0]) is list:
+        return len(keys) <= MAX_PAGE_ROWS and all(type(key) is bytes and len(key) <= ARGUMENT_BYTES for key in keys)
+    for arg in args:
+        if not (len(arg) <= ARGUMENT_BYTES if type(arg) is bytes else arg is None or isinstance(arg, int)):
+            return False
+    return len(args) <= 5
 
 
 class Gate:
@@ -93,10 +109,15 @@ class GroupServer:
             method = request.method
             if method in WRITES:
                 self._write(request)
-            elif method in LEADER_READS or method in ANYWHERE_READS:
-                self._read(request)
-            elif method == Method.WATCH:
-                self._watch(request)
+            elif method in _READS:
+                if not _may_wait(request.args):
+                    request.reply(
+                        error(Code.BAD_REQUEST, "the arguments of this read have a wrong type, or are too long")
+                    )
+                elif method == _WATCH:
+                    self._watch(request)
+                else:
+                    self._read(request)
             elif self.extra is not None:
                 self.extra(request)
             else:

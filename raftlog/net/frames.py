@@ -367,16 +367,16 @@ def in_parts(
     body: bytes, part_bytes: int, part_requests: int = BATCH_ITEMS, most: int = BATCH_ITEMS
 ) -> Iterator[bytes]:
     """Divide a longer frame of requests into frames of about this size, or of one longer request. To decode 16 KiB of
-    anything takes a millisecond at most. It takes longer to find where the requests end, so a part of a longer frame has
-    at most `part_requests`. Raises `CodecError`, also if the whole frame has more than `most` requests."""
-    if len(body) <= min(part_bytes, most):
+    anything takes a millisecond at most. A part has at most `part_requests`, so that none is decoded before its turn.
+    Raises `CodecError`, also if the whole frame has more than `most` requests."""
+    if len(body) <= min(part_bytes, part_requests, most):
         yield body
         return
     major, left, at = read_head(body, 0)
     if major != 4:
         raise CodecError("no requests: not an array")
     _check_count(left, most)
-    if len(body) <= part_bytes:
+    if len(body) <= part_bytes and left <= part_requests:
         yield body
         return
     whole = left

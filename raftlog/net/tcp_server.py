@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.codec import CodecError, read_head
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.net.access import NONCE_BYTES, Access, Role, is_proven, server_proof, transcript
 from shardkv.raftlog.net.address import Address, address_text
@@ -67,6 +67,8 @@ PAUSE_S = 0.1
 """While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
 REQUEST_BYTES = 1 << 10
 """About how much memory an unanswered request takes, beside its own bytes."""
+ITEM_BYTES = 48
+"""The same for an item of a list among its arguments."""
 ABANDONED_S = 50e-6
 """For each request that a client leaves behind, new clients of its token wait this long. Such requests count for no limit,
 and the peer needs time to drop them."""
@@ -835,7 +837,8 @@ class TcpServer:
                 batch, more = [], False
             if batch:
                 client.take(len(batch), sum(request.size for request in batch))
-                self._give(sink, batch)
+                self._give(sink, batch.copy())
+                batch.clear()  # or answered requests would take memory while the client waits
             self._pass.spent_s += trio.current_time() - began
             if others:
                 client.share.spend(thread_time() - worked_s)
@@ -874,15 +877,25 @@ class TcpServer:
         taken_bytes = 0
         for body in bodies:
             for part in in_parts(body, most_bytes, most, client.frame_requests_max):
-                found = decode_requests(part)
-                size = len(part) // max(1, len(found))  # on average: what matters is the sum
-                requests += [_TcpRequest(client, number, method, args, size, now) for number, method, args in found]
-                taken_bytes += len(part)
-                if taken_bytes > most_bytes or len(requests) >= most:
-                    for start in range(0, len(requests), most):
-                        yield requests[start : start + most], True
+                if requests and (taken_bytes > most_bytes or len(requests) + read_head(part or b"\0", 0)[1] > most):
+                    yield requests, True
                     requests, taken_bytes = [], 0
+                requests += _requests_in(part, client, now)
+                taken_bytes += len(part)
         yield requests, False
+
+
+def _requests_in(part: bytes, client: _Client, now: float) -> list[_TcpRequest]:
+    """Raises `CodecError`."""
+    found = decode_requests(part)
+    size = len(part) // max(1, len(found))  # on average: what matters is the sum
+    if size > ITEM_BYTES:
+        size += (
+            ITEM_BYTES
+            * sum(len(arg) for _, _, args in found for arg in args if type(arg) is list)
+            // max(1, len(found))
+        )
+    return [_TcpRequest(client, number, method, args, size, now) for number, method, args in found]
 
 
 async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +13,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.raftlog.codec import (
-    LONG_BYTES,
     MAX_DEPTH,
     MAX_INT,
     CodecError,
@@ -224,14 +226,25 @@ def test_what_cbor_can_say_and_we_never_do_is_refused(what: str) -> None:
         loads(bytes.fromhex(what))
 
 
-@NEVER_SAID
-def test_it_is_refused_in_long_data_too(what: str) -> None:
-    """Which is read in another way."""
-    with pytest.raises(CodecError):
-        loads(b"\x82" + dumps(bytes(LONG_BYTES)) + bytes.fromhex(what))
+def test_every_process_decodes_the_same_bytes_in_the_same_way() -> None:
+    """The end of a value was once found with a random number of the process. Error texts gave it away, and then a writer
+    could send a command that only one peer applied. The simulator cannot see this: its peers share a process."""
+    program = """
+from shardkv.raftlog.codec import CodecError, loads
+for data in (bytes([0x84, 1, kind]) + bytes(size) for kind in range(256) for size in range(9)):
+    try:
+        print(repr(loads(data)))
+    except CodecError as error:
+        print(ascii(error))
+"""
+    said = {
+        subprocess.check_output([sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": seed}, timeout=60)
+        for seed in "12"
+    }
+    assert len(said) == 1
 
 
-@pytest.mark.parametrize("size", [0, LONG_BYTES - 5, LONG_BYTES, 1 << 20])
+@pytest.mark.parametrize("size", [0, 4095, 1 << 20])
 def test_data_of_any_length_is_held_to_the_same_limits(size: int) -> None:
     data = dumps(bytes(size))
     deepest = b"\x81" * MAX_DEPTH + data

@@ -5,6 +5,8 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import trio
@@ -24,15 +26,17 @@ from shardkv.protocol import (
     Transact,
     encode_command,
 )
+from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import loads
-from shardkv.raftlog.machine import Applied, OperationOutcome, plain
+from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, plain
 from shardkv.raftlog.node import Node, NodeLimits
 from shardkv.raftlog.types import LogId
+from shardkv.server import GroupServer
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.watches import WAITING_MAX, Waiting, Watch, Watchers
-from tests.fuzz.targets import AT, serving_machine
+from tests.fuzz.targets import AT, READS, serving_machine
 
 MIB = 1 << 20
 
@@ -69,6 +73,56 @@ def test_a_long_wrong_argument_is_refused_without_a_copy(method: Method, valid: 
             args = [*valid[:at], "\0" * MIB, *valid[at + 1 :]]
             assert machine.read(txn, method, args)[0] == Code.BAD_REQUEST
             assert peak_bytes(partial(machine.read, txn, method, args)) < MIB
+
+
+def asking(method: Method, args: list[object], replies: list[Any]) -> Any:
+    """A request whose caller always has room for the reply."""
+    return SimpleNamespace(
+        method=method, args=args, token=b"", gone=False, postpone=lambda _: False, reply=replies.append
+    )
+
+
+@pytest.mark.parametrize("method", READS)
+def test_a_read_with_arguments_that_take_much_memory_does_not_wait(method: Method) -> None:
+    wrong: list[list[object]] = [[[[]] * 900], [bytes(5000)], [0] * 6, [0, [b"k"]], [[b""] * 1001], ["text"]]
+
+    async def body(world: SimWorld) -> None:
+        node, replies = (await leading(world, NodeLimits())).node, list[Any]()
+        GroupServer(node, KvMachine(), lambda _: None).on_requests([asking(method, args, replies) for args in wrong])
+        assert [reply[0] for reply in replies] == [Code.BAD_REQUEST] * len(wrong)
+
+    simulate(body)
+
+
+def test_reads_of_callers_that_have_left_do_not_wait_behind_others() -> None:
+    async def body(world: SimWorld) -> None:
+        node, replies = (await leading(world, NodeLimits())).node, list[Any]()
+        requests = [asking(Method.STATUS, [], replies) for _ in range(1000)]
+        GroupServer(node, KvMachine(), lambda _: None).on_requests(requests)
+        for request in requests[500:]:
+            request.gone = True
+        while not replies:
+            await trio.lowlevel.checkpoint()
+        assert len(node._reads.long) < 500
+        await trio.sleep(1)
+        assert len(replies) == 500
+
+    simulate(body)
+
+
+def test_large_sessions_are_not_kept_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """8,192 of them, each with 128 unconfirmed replies of 1 KiB, would have taken 2 GB of each peer."""
+    monkeypatch.setattr(sessions, "KEPT_BYTES", 10_000)
+    machine, engine = serving_machine(1)
+    get = encode_command(Transact((), (GetStep(b"k"),)))
+    with engine.write() as txn:
+        machine.apply(txn, encode_command(Put(b"k", bytes(900))), AT, None)
+        kept = sessions.Sessions(machine, txn)
+        for seq in range(4):
+            for client in range(1, 51):
+                kept.apply(Operation(client, seq, 0, 0, get), AT)
+                assert sum(len(row.payload) for row in (kept._known | kept._changed).values()) <= 20_000
+            kept.settle()
 
 
 def test_a_full_disk_refuses_a_write_in_either_branch_of_a_transaction() -> None:

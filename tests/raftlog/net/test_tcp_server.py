@@ -230,6 +230,22 @@ async def test_thousands_of_requests_at_once_are_handed_on_in_parts() -> None:
         assert max(requests.batches) == 100
 
 
+async def test_a_client_that_waits_keeps_no_decoded_requests() -> None:
+    """60 KB of empty lists take 4 MB when they are decoded. And a list of keys counts with the memory that it takes."""
+    async with port(ServerLimits(outstanding_max=2)) as (world, requests, _):
+        stream, _ = await call(world, CLIENT)
+        rows = [encode_request(number, 5, args) for number, args in enumerate([[[b"ab"] * 1000], [], [[[]] * 8000]], 1)]
+        data = b"".join(encode_batch(rows))
+        tracemalloc.start()
+        try:
+            await stream.send_all(data)
+            await requests.wait_count(2)
+            assert tracemalloc.get_traced_memory()[0] < 300_000
+        finally:
+            tracemalloc.stop()
+        assert world.servers[0].counts.waiting_bytes > 40_000
+
+
 def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
     """However many connections use it."""
     served: list[float] = []
