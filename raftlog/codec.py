@@ -121,28 +121,30 @@ def read_head(data: bytes, at: int) -> tuple[int, int, int]:
 
 
 TEXT_BYTES = 256 << 10
-"""Keys and values are bytes, so no request needs much text. Decoded text can take four times its length."""
+"""Keys and values are bytes, so no request needs much text. Decoded text can take four times its length. Bytes after
+the beginning of a map count too: if a key comes twice, cbor2 makes an error text of it."""
 
 
 def find_end(data: bytes, at: int, items_max: int) -> int:
     """Where the CBOR value at `at` ends. This makes nothing of it, and so is safe for bytes from anybody. Raises
     `CodecError` if the value has more than `items_max` items, more than `TEXT_BYTES` of text, or no end."""
-    seen, missing, text_bytes = 0, 1, 0
+    seen, missing, text_bytes, has_map = 0, 1, 0, False
     while missing:
         if at >= len(data):
             raise CodecError("not CBOR: the end is missing")
         major, argument, at = read_head(data, at)
         seen += 1
         missing -= 1
-        if major == 2:  # bytes
+        if major == 2 and not has_map:  # bytes
             at += argument
-        elif major == 3:  # text
+        elif major in (2, 3):  # bytes, text
             at += argument
             text_bytes += argument
             if text_bytes > TEXT_BYTES:
                 raise CodecError(f"a value with more than {TEXT_BYTES} bytes of text")
         elif major in (4, 5, 6):  # an array, a map, a tag
             missing += (argument, 2 * argument, 1)[major - 4]
+            has_map = has_map or major == 5
         if seen + missing > items_max:
             raise CodecError(f"a value of more than {items_max} items")
     return at
@@ -160,7 +162,7 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     try:
         value = cbor2.CBORDecoder(file, **_LIMITS).decode()
     except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError) as error:
-        raise CodecError(f"not CBOR: {error}") from error
+        raise CodecError(f"not CBOR: {error!s:.200}") from error
     if file.tell() != len(data):
         raise CodecError("there are bytes after the value")
     return value

@@ -273,6 +273,7 @@ class Connection:
         """Go on with a long command when there is a place, and keep that until the command is done."""
         with scope, trio.move_on_after(PLACE_S) as waiting:
             async with places:
+                await trio.lowlevel.checkpoint_if_cancelled()
                 waiting.deadline = inf
                 self.finish([])
                 with trio.move_on_after(ARRIVING_S):

@@ -416,7 +416,9 @@ def certificate_files(names: Iterable[str]) -> dict[str, str]:
     files = {}
     issuer, ca_key = named(f"shardkv authority {secrets.token_hex(8)}"), ec.generate_private_key(ec.SECP256R1())
     for name in ("ca", *names):
-        subject, key = (issuer, ca_key) if name == "ca" else (named(name), ec.generate_private_key(ec.SECP256R1()))
+        subject, key = (
+            (issuer, ca_key) if name == "ca" else (named("shardkv peer"), ec.generate_private_key(ec.SECP256R1()))
+        )
         certificate = (
             x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number())
             .not_valid_before(datetime(1970, 1, 1))  # also on a machine whose clock was never set

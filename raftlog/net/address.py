@@ -16,7 +16,7 @@ def parse_address(text: str) -> Address:
         raise ValueError(f"{text!r:.80} is ambiguous: write an IPv6 address as [address]:port")
     if not colon or not host or not host.isprintable() or " " in host:
         raise ValueError(f"{text!r:.80} is not host:port")
-    if not (port.isascii() and port.isdecimal() and 1 <= int(port[:6]) <= 65535):
+    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 1 <= int(port) <= 65535):
         raise ValueError(f"{text!r:.80}: the port must be a number in 1..65535")
     return host, int(port)
 

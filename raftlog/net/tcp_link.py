@@ -39,6 +39,7 @@ QUIET_S = 10.0
 """The same problem is reported at most once in this time."""
 TROUBLES_MAX = 16
 """The most problems that are reported in this time, so that strangers cannot fill the log."""
+TROUBLE_CHARS = 1000
 
 
 class HandshakeRefused(OSError):
@@ -224,7 +225,7 @@ class Troubles:
         """Report `text`, unless the same problem (`about`, or else the text) was reported recently."""
         now = trio.current_time()
         self._told = {key: at for key, at in self._told.items() if now - at < QUIET_S}
-        about = about or text
+        text, about = text[:TROUBLE_CHARS], (about or text)[:TROUBLE_CHARS]
         if about in self._told:
             return
         if len(self._told) >= TROUBLES_MAX:

@@ -68,7 +68,7 @@ PAUSE_S = 0.1
 REQUEST_BYTES = 1 << 10
 """About how much memory an unanswered request takes, beside its own bytes."""
 ITEM_BYTES = 48
-"""The same for an item of a list among its arguments."""
+"""The same for a key in a list."""
 ABANDONED_S = 50e-6
 """For each request that a client leaves behind, new clients of its token wait this long. Such requests count for no limit,
 and the peer needs time to drop them."""
@@ -888,14 +888,19 @@ class TcpServer:
 def _requests_in(part: bytes, client: _Client, now: float) -> list[_TcpRequest]:
     """Raises `CodecError`."""
     found = decode_requests(part)
-    size = len(part) // max(1, len(found))  # on average: what matters is the sum
-    if size > ITEM_BYTES:
-        size += (
-            ITEM_BYTES
-            * sum(len(arg) for _, _, args in found for arg in args if type(arg) is list)
-            // max(1, len(found))
-        )
-    return [_TcpRequest(client, number, method, args, size, now) for number, method, args in found]
+    average = len(part) // max(1, len(found))
+    return [_TcpRequest(client, number, method, args, _size(args, average), now) for number, method, args in found]
+
+
+def _size(args: list[Any], average: int) -> int:
+    """About how many bytes a request has, if those of its frame have this average. In each request that can wait, only the
+    last argument can be long: a command, or a list of keys."""
+    last = args[-1] if args else None
+    if type(last) is bytes:
+        return len(last) if len(last) > average else average
+    if type(last) is list:
+        return average + ITEM_BYTES * len(last) + sum([len(key) for key in last if type(key) is bytes])
+    return average
 
 
 async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:

@@ -185,7 +185,8 @@ def test_addresses_are_read_and_written(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", ":1", "host", "host:", "host:0", "host:65536", "::1:7000", "a b:1", "h:-1", "h:1e3"]
+    "text",
+    ["host:000001" + 30 * "9", "", ":1", "host", "host:", "host:0", "host:65536", "::1:7000", "a b:1", "h:-1", "h:1e3"],
 )
 def test_what_is_no_address_is_refused(text: str) -> None:
     with pytest.raises(ValueError):

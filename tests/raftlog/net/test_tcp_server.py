@@ -243,7 +243,18 @@ async def test_a_client_that_waits_keeps_no_decoded_requests() -> None:
             assert tracemalloc.get_traced_memory()[0] < 300_000
         finally:
             tracemalloc.stop()
-        assert world.servers[0].counts.waiting_bytes > 40_000
+        requests.taken[1].reply(None)
+        assert requests.taken[0].size > 50_000, "it has its own size, not the average of its frame"
+
+
+@pytest.mark.parametrize("size", [20_000, 1 << 20])
+async def test_the_reason_for_closing_a_connection_is_short(size: int) -> None:
+    """cbor2 names a key that comes twice in a map. So a reader could write 20 MB to the log with one request."""
+    async with port() as (world, _, _):
+        stream, _ = await call(world, CLIENT)
+        await stream.send_all(frame(b"\x81\x83\x01\x01\x81\xa2" + 2 * (dumps(bytes(size)) + b"\0")))
+        await told(world, "Duplicate" if size < 1 << 20 else "bytes of text")
+        assert len(world.troubles[0]) < 400
 
 
 def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
