@@ -10,7 +10,9 @@ because a process does not give back all memory. The columns:
     failed            how many calls failed
     connect ms        the longest time that a peer needs for a new connection with TLS
     MiB more          how much more memory the leader takes
-    answers/s, leads  how many requests it answers, and whether it stays leader
+    answers/s         how many requests it answers
+    stolen %          how much of the processors' time a virtual machine lost to others. That spoils the times
+    leads             whether it stays leader
 
 The variable LIMITS may have lines for the table `[limits]` of the peers, and ROUNDS another number of rounds.
 `python -m tests.measure.attacks ATTACK HOST:PORT` only attacks, until it is killed. The token is in SHARDKV_TOKEN.
@@ -275,6 +277,11 @@ def memory_mib(pid: int) -> float:
     return (resident - of_files) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 
 
+def stolen_s() -> float:
+    """How long a processor of this machine has waited for its host, on average."""
+    return int(Path("/proc/stat").read_text().split()[8]) / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
 async def attack_from_outside(name: str, address: str, token: Token) -> None:
     """Attack from another process, until this is cancelled."""
     words = [sys.executable, "-m", "tests.measure.attacks", name, address]
@@ -385,28 +392,18 @@ async def in_new_cluster(folder: Path, name: str, seconds: float) -> tuple[float
 
 def measure(seconds: float, attacks: list[str]) -> None:
     """Print a line for each attack."""
-    titles = (
-        "calm ms",
-        "p99 ms",
-        "ratio",
-        "worst",
-        "removed s",
-        "failed",
-        "connect ms",
-        "MiB more",
-        "answers/s",
-        "leads",
-    )
-    print(" " * 16 + "".join(f"{title:>11}" for title in titles))
+    titles = "calm ms,p99 ms,ratio,worst,removed s,failed,connect ms,MiB more,answers/s,stolen %,leads"
+    print(" " * 16 + "".join(f"{title:>11}" for title in titles.split(",")))
     for name in attacks:
-        rounds = []
+        rounds, began, stolen = [], perf_counter(), stolen_s()
         for _ in range(int(os.environ.get("ROUNDS", ROUNDS))):
             with TemporaryDirectory() as folder:
                 calm_ms, found = trio.run(in_new_cluster, Path(folder), name, seconds)
                 rounds.append((calm_ms, *found))
+        stolen = 100 * (stolen_s() - stolen) / (perf_counter() - began)
         calm, p99, failed, connect, removed, more, answered, leads = zip(*rounds, strict=True)
         times = median(calm), median(p99), median(p99) / median(calm), max(p99), max(removed)
-        counts = sum(failed), max(connect), max(more), median(answered)
+        counts = sum(failed), max(connect), max(more), median(answered), stolen
         cells = [*(f"{one:.1f}" for one in times), *(f"{one:.0f}" for one in counts), "yes" if all(leads) else "no"]
         print(f"{name:16}" + "".join(f"{cell:>11}" for cell in cells), flush=True)
 
