@@ -34,6 +34,8 @@ from shardkv.tools.fork_server import KEPT, Start, fork_server
 from shardkv.tools.fork_server import ROOT as ROOT
 from shardkv.tools.fork_server import child_environment as child_environment
 
+ENDING_S = 5.0
+"""How long a new start waits for the end of the last process."""
 POLL_S = 0.01
 LOOPBACK = "127.0.0.1"
 # From the kernel's headers: they are not in Python's library.
@@ -99,6 +101,9 @@ class PeerProcess:
                 if is_locked(self.pid_file):
                     return False
         try:
+            if self.child is not None:  # a process gives up its lock a moment before it has ended
+                with suppress(subprocess.TimeoutExpired):
+                    self.child.wait(ENDING_S)
             os.ftruncate(lock, 0)
             with self.log_file.open("ab") as log:
                 self.log_start = log.tell()

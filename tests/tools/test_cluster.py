@@ -2,6 +2,8 @@
 
 import os
 import re
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -320,3 +322,13 @@ def test_an_exception_in_a_state_machine_is_told_in_one_line(tmp_path: Path) -> 
     process.log_file.parent.mkdir()
     process.log_file.write_text(GROUP, encoding="utf-8")
     assert process.last_words() == "KeyError: b'ann' (bank.py, line 12, in execute)"
+
+
+def test_a_new_start_collects_the_process_that_has_just_given_up_its_lock(tmp_path: Path) -> None:
+    """Otherwise Python warns that it is still running, and a test that restarts a peer fails now and then."""
+    old = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(0.2)"])
+    peer = PeerProcess("server-1-0", tmp_path, child=old, program=("-c", "pass"))
+    with old:
+        assert peer.start(tmp_path / "settings.toml") and peer.child is not None
+        peer.child.wait(30)
+        assert old.returncode == 0
