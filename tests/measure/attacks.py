@@ -308,13 +308,18 @@ class Round(NamedTuple):
 
 
 async def peer_connects(address: str, secret: Token, times_ms: list[float]) -> None:
-    """Connect as a peer on another machine would, twice a second."""
+    """Connect as a peer on another machine would, twice a second. Failed and unfinished attempts count in the time."""
     while True:
-        began = perf_counter()
-        with suppress(OSError):
-            stream, _ = await dial(parse_address(address), Hello(Kind.CLIENT, gid=1), replace(secret, encrypt=True))
-            await stream.aclose()
-        times_ms.append(1e3 * (perf_counter() - began))
+        began, stream = perf_counter(), None
+        try:
+            while stream is None:
+                with suppress(OSError):
+                    stream, _ = await dial(
+                        parse_address(address), Hello(Kind.CLIENT, gid=1), replace(secret, encrypt=True)
+                    )
+        finally:
+            times_ms.append(1e3 * (perf_counter() - began))
+        await stream.aclose()
         await trio.sleep(0.5)
 
 
