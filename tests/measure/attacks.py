@@ -49,7 +49,7 @@ from shardkv.redis_protocol import encode
 from shardkv.tokens import ASK_S
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.peer_calls import controller_client, network, peer_status
-from shardkv.tools.settings import new_token, read_settings
+from shardkv.tools.settings import certificate_files, new_token, read_settings, write_manifest
 
 SECONDS = 4.0
 ROUNDS = 3
@@ -343,6 +343,8 @@ async def one_round(cluster: LocalCluster, rpc: RpcClient, name: str, tokens: To
     pid, address = cluster.process(leader).pid(), cluster.address(leader)
     redis = read_settings(cluster.folder / f"{leader}.toml").redis
     assert pid is not None and redis is not None and manifest.secret is not None
+    stream, _ = await dial(parse_address(address), Hello(Kind.CLIENT, gid=1), replace(manifest.secret, encrypt=True))
+    await stream.aclose()  # TLS works, so handshakes are not simply refused
     memory, connects = [memory_mib(pid)], [0.0]
 
     async def watch() -> None:
@@ -373,6 +375,10 @@ async def in_new_cluster(folder: Path, name: str, seconds: float) -> tuple[float
     """Start a cluster, and attack it. The first result is the 99th percentile before the attack."""
     cluster, layout = LocalCluster(folder), Layout(ctrl_peers=1, groups=1, shards=1, redis=REDIS_PORT)
     try:
+        manifest = layout.local_manifest()
+        for file, text in certificate_files(manifest.names()).items():
+            (folder / file).write_text(text)
+        write_manifest(folder, manifest)
         with cluster.locked():
             manifest = cluster.prepare(layout)
         for peer in manifest.names(1):
