@@ -223,7 +223,7 @@ _MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 
 
 def unpack_entry(value: Any) -> Entry:
-    """Decode an entry. Raises `CodecError`, also if its data is too long, or should be a membership and is none."""
+    """Decode an entry. Raises `CodecError`, also if its data is too long, or is an invalid membership."""
     term, index, kind, version, time_ms, data = array(value, 6)
     for number in (term, index, version, time_ms):
         if type(number) is not int or not 0 <= number < MAX_INT:

@@ -52,7 +52,7 @@ Extra = Callable[[Request], None]
 
 def _may_wait(args: list[Any]) -> bool:
     """Whether the arguments of a read are a few numbers and short bytes, or one list of keys. The machine checks them only
-    at the read's turn. Until then others could take 70 times the memory that the port has counted."""
+    when the read is made. Other arguments could wait until then, and take 70 times their size in memory."""
     if len(args) == 1 and type(keys := args[0]) is list:
         return len(keys) <= MAX_PAGE_ROWS and all(type(key) is bytes and len(key) <= ARGUMENT_BYTES for key in keys)
     for arg in args:

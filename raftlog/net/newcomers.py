@@ -1,8 +1,7 @@
 """The connections of a port that have not proved a token yet. Anybody can make thousands of them.
 
 A caller names its token in its first bytes: in its `Hello`, or with TLS in the `server_name`. That proves nothing, but a
-stranger does not know the ids of tokens. So connections are sorted by the token that they name, and limits hit those
-who cause the load.
+stranger does not know the ids of tokens. So each token that is named has its own limits.
 
 **The rule**: a flood delays and closes only connections that name the same token, or none. So peers get through.
 """
@@ -25,13 +24,13 @@ STRANGER_GAP_S = 0.02
 WAIT_S = CONNECT_S / 4
 """The longest wait for such a turn. The caller needs the rest of its time for four round trips."""
 TLS_BURST = 8
-"""After a pause, so many handshakes need not wait."""
+"""How many handshakes may begin at once after a pause."""
 PASS_HANDSHAKES = 16
 """The most steps of one token's TLS handshakes in one pass of the event loop. Handshakes that began at different times can
 go on at the same time."""
 
 
-class _Group:
+class _Queue:
     """The newcomers that have named the same token."""
 
     def __init__(self) -> None:
@@ -45,14 +44,14 @@ class Newcomers:
     """All newcomers of one port."""
 
     def __init__(self) -> None:
-        self.groups: defaultdict[bytes | None, _Group] = defaultdict(_Group)
+        self.queues: defaultdict[bytes | None, _Queue] = defaultdict(_Queue)
         """By the id of the token. Under None are those that have not named one yet."""
 
     def close_one(self) -> bool:
-        """Close the oldest connection of the largest group. False if there is none.
+        """Close the oldest connection of the token that has the most. False if there is none.
 
         Not the newest: that may be a peer whose first bytes are on their way."""
-        members = max((group.members for group in self.groups.values()), key=len, default={})
+        members = max((queue.members for queue in self.queues.values()), key=len, default={})
         if not members:
             return False
         oldest = next(iter(members))
@@ -62,34 +61,34 @@ class Newcomers:
 
 
 class Newcomer:
-    """One connection, until `leave`. To cancel `scope` closes it."""
+    """One connection, until `leave`. Cancelling `scope` closes it."""
 
-    def __init__(self, all_: Newcomers, scope: trio.CancelScope) -> None:
+    def __init__(self, port: Newcomers, scope: trio.CancelScope) -> None:
         self.scope = scope
-        self._groups = all_.groups
-        self._group = self._groups[None]
-        self._group.members[self] = None
+        self._queues = port.queues
+        self._queue = self._queues[None]
+        self._queue.members[self] = None
 
-    def names(self, token: bytes) -> None:
+    def set_token(self, token: bytes) -> None:
         """It has named a token that the server knows, or `STRANGER`."""
-        if self in self._group.members:
+        if self in self._queue.members:
             self.leave()
-            self._group = self._groups[token]
-            self._group.members[self] = None
+            self._queue = self._queues[token]
+            self._queue.members[self] = None
 
     def leave(self) -> None:
         """It has proved its token, or is closed."""
-        self._group.members.pop(self, None)
+        self._queue.members.pop(self, None)
 
     async def wait_for_tls(self, token: bytes) -> trio.Semaphore | None:
-        """Wait until its TLS handshake may begin. Returns the queue for `TlsStream.shake_hands`. Returns None at once if
+        """Wait until its TLS handshake may begin. Returns the semaphore for `TlsStream.shake_hands`. Returns None at once if
         too many wait (`WAIT_S`): the newest ones are refused."""
-        self.names(token)
-        group, now = self._group, trio.current_time()
+        self.set_token(token)
+        queue, now = self._queue, trio.current_time()
         gap_s = STRANGER_GAP_S if token == STRANGER else TLS_GAP_S
-        turn = max(group.next_tls, now - (TLS_BURST - 1) * gap_s)
+        turn = max(queue.next_tls, now - (TLS_BURST - 1) * gap_s)
         if turn > now + WAIT_S:
             return None
-        group.next_tls = turn + gap_s
+        queue.next_tls = turn + gap_s
         await trio.sleep_until(turn)
-        return group.steps
+        return queue.steps

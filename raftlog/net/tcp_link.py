@@ -40,6 +40,7 @@ QUIET_S = 10.0
 TROUBLES_MAX = 16
 """The most problems that are reported in this time, so that strangers cannot fill the log."""
 TROUBLE_CHARS = 1000
+"""Longer reports are cut off."""
 
 
 class HandshakeRefused(OSError):

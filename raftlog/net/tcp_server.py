@@ -79,7 +79,7 @@ LARGE_BYTES = 64 << 10
 AT_WORK_S = 0.2
 """... at most this often, whenever a request of that size is answered."""
 PILED_BYTES = 512 << 10
-"""A client that has to wait may get so many bytes of replies that cannot be postponed, whatever others have."""
+"""Replies to writes cannot be postponed. A client that is behind with reading may always get this many bytes of them."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
 NO_TOKEN = "this cluster wants a token: set SHARDKV_TOKEN to one that `shardkv token add` has made"
 
@@ -102,13 +102,13 @@ class ServerLimits:
     turn_requests: int = 64
     """How many requests of one token it takes in that turn. With fewer, others wait less and a busy token gets less done."""
     turn_bytes: int = 8 << 20
-    """The same for the bytes of its unanswered requests. A longer request is taken alone."""
+    """While other tokens are served, a token with this many bytes of unanswered requests waits."""
     clients_max: int = 896
     """The most clients. It is lower than `connections_max`, so there is always room for peers. A sixteenth of the
     places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
     connections_max: int = 960
-    """The most connections, of clients and peers. For each further one, a connection that has not proved who it is
-    is closed (see `newcomers`). Most systems allow a process 1024 open files."""
+    """The most connections, of clients and peers. Each further one closes a connection that has not proved a
+    token (see `newcomers`). Most systems allow a process 1024 open files."""
     outstanding_max: int = 1024
     """Unanswered requests of one client."""
     outstanding_bytes_max: int = 8 << 20
@@ -121,8 +121,8 @@ class ServerLimits:
     """Bytes of replies that all clients together have not read. A client with less than `LARGE_BYTES` need not wait."""
     unread_bytes_max: int = 64 << 20
     """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
-    requests that were already read are still answered. If all clients together have this much more than
-    `unread_all_max`, the token with the most loses the clients whose replies pile up."""
+    requests that were already read are still answered. All clients together may have this plus `unread_all_max`. Above
+    that, the token with the most unread bytes loses the clients that do not read."""
     arriving_bytes_max: int = 64 << 20
     """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
     limit, the token with the most such bytes loses the client whose request began first."""
@@ -328,7 +328,7 @@ class _Client:
         return True
 
     def _token_keeps_too_much(self) -> bool:
-        """Replies to writes cannot be postponed. Without this, each of many clients could keep `unread_bytes_max`."""
+        """Whether all clients together have too many unread bytes, and this client's token has the most."""
         by_token: Counter[bytes] = Counter()
         for client in self._counts.open:
             by_token[client.token] += 0 if client.closed else client.outbox.size_bytes
@@ -694,7 +694,7 @@ class TcpServer:
         try:
             hello = decode_hello(body)
             if self._access is not None and (found := self._access.find(hello.token)) is not None:
-                newcomer.names(hello.token)
+                newcomer.set_token(hello.token)
                 role = found[1] if await _proves(stream, deframer, body, found[0]) else Role.NOBODY
             answer, reason = self._answer(hello, role)
         except WrongProtocol as error:
@@ -893,8 +893,8 @@ def _requests_in(part: bytes, client: _Client, now: float) -> list[_TcpRequest]:
 
 
 def _size(args: list[Any], average: int) -> int:
-    """About how many bytes a request has, if those of its frame have this average. In each request that can wait, only the
-    last argument can be long: a command, or a list of keys."""
+    """Estimate the bytes of a request. `average` is the average in its frame. Only the last argument is measured: in a
+    request that can wait, no other one is long."""
     last = args[-1] if args else None
     if type(last) is bytes:
         return len(last) if len(last) > average else average
