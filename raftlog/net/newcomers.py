@@ -17,13 +17,14 @@ from shardkv.raftlog.net.tcp_link import CONNECT_S
 
 STRANGER = b""
 """Stands for all tokens that the server does not know."""
-TLS_GAP_S = 0.004
-"""The time between two TLS handshakes in the name of one token. Each takes 1 to 2 ms."""
+TLS_GAP_S = 0.01
+"""The time between two TLS handshakes in the name of one token. It must be well above what such a connection costs:
+4 ms on a slow machine. Otherwise a flood is never refused, and peers wait behind it to be accepted."""
 STRANGER_GAP_S = 0.02
 """The same for all strangers together. They are served so that they can be told why they are refused."""
 WAIT_S = CONNECT_S / 4
 """The longest wait for such a turn. The caller needs the rest of its time for four round trips."""
-TLS_BURST = 8
+TLS_BURST = 16
 """How many handshakes may begin at once after a pause."""
 PASS_HANDSHAKES = 16
 """The most steps of one token's TLS handshakes in one pass of the event loop. Handshakes that began at different times can
