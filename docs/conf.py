@@ -10,8 +10,11 @@ from typing import Any
 from pygments.lexers.data import JsonLexer
 from sphinx.application import Sphinx
 
+from shardkv.version import VERSION
+
 project = "shardkv"
-html_title = "shardkv"
+version = release = VERSION
+html_title = f"shardkv {VERSION}"
 html_theme = "furo"
 html_show_copyright = False
 extensions = ["myst_parser", "sphinx.ext.autodoc"]

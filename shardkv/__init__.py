@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from shardkv.version import VERSION as _VERSION
+
 if TYPE_CHECKING:
     from shardkv.client import Client as Client
     from shardkv.client import Row as Row
@@ -57,6 +59,7 @@ _HOMES = {
     "VersionMismatch": "errors",
 }
 __all__ = sorted(_HOMES)
+__version__ = _VERSION
 
 
 def __getattr__(name: str) -> Any:

@@ -19,6 +19,8 @@ HOUSES = ("store", "raftlog", "shardkv", "ctrler", "tools")
 # The one module that is higher than its folder. Users import our test tools by this name, so it has to be in shardkv/, but
 # it only collects names from tools/. Nobody below may import it.
 TESTING = "shardkv.testing"
+# `python -m shardkv` starts the command line, so this module is a part of tools/.
+MAIN = "shardkv.__main__"
 # These are imported through links in shardkv/, and by no other name.
 LINKED = tuple(house for house in HOUSES if house != "shardkv")
 
@@ -110,6 +112,8 @@ class Source:
 
     @property
     def house(self) -> str:
+        if self.module == MAIN:
+            return "tools"
         return TESTING if self.module == TESTING else self.top
 
     @property

@@ -20,6 +20,8 @@ from hashlib import blake2b
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
+from shardkv.version import VERSION
+
 MODULES = (
     "store/overlay.py",
     "store/records.py",
@@ -67,9 +69,7 @@ def libraries() -> list[str]:
 
 def version_text() -> str:
     """The version, and what runs."""
-    from importlib.metadata import version  # slow to load
-
-    return f"{version('shardkv')} ({'compiled' if libraries() else 'pure Python'})"
+    return f"{VERSION} ({'compiled' if libraries() else 'pure Python'})"
 
 
 if (found := libraries()) and not all(name.startswith(library_name(source_digest())) for name in found):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.version import VERSION
 from tests.tidy_rules import HOUSES, Tree
 from tests.tools.installed import CHECKOUT, Install
 
@@ -88,6 +89,16 @@ def lay_out(folder: Path, files: dict[str, str]) -> None:
 
 def test_the_wheel_adds_one_name(installed: Install) -> None:
     assert [name for name in installed.added if not name.endswith(".dist-info")] == ["shardkv"]
+
+
+def test_everything_names_the_same_version(installed: Install, tmp_path: Path) -> None:
+    assert f"shardkv-{VERSION}.dist-info" in installed.added
+    assert (
+        installed.run("python", "-c", "import shardkv; print(shardkv.__version__)", cwd=tmp_path).stdout
+        == f"{VERSION}\n"
+    )
+    for command in (["shardkv"], ["python", "-m", "shardkv"]):
+        assert installed.run(*command, "--version", cwd=tmp_path).stdout == f"{VERSION} (pure Python)\n"
 
 
 def test_the_wheel_has_all_files_of_the_package_and_no_tests(installed: Install) -> None:
