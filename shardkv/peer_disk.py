@@ -26,6 +26,7 @@ from typing import Any
 
 import trio
 
+from shardkv.first_format import refuse_old_peer
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
@@ -119,6 +120,7 @@ def open_shrunk(
     path: Path, tables: Sequence[str], stamp: Stamp, disk_free_bytes: Callable[[Path], int] = disk_free
 ) -> LmdbEngine:
     """Open log/ or state/. If its disk is short of space and its file has much unused space, shrink it first."""
+    refuse_old_peer(path.parent)
     engine = LmdbEngine.open(path, tables, stamp)
     if _should_shrink(engine, disk_free_bytes(path)) and engine.shrink():
         engine = LmdbEngine.open(path, tables, stamp)

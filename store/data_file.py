@@ -240,6 +240,23 @@ def _freed(file: BinaryIO, meta: Meta) -> tuple[int, ...]:
     return ()
 
 
+def table_names(path: Path) -> list[set[str]]:
+    """The names of the tables, as each of the last two commits has them. A commit is left out if its names cannot be
+    read, or need more than one page. Raises nothing: the file may be missing, damaged or in use."""
+    found = []
+    with suppress(OSError, StructError), (path / DATA_FILE).open("rb") as file:
+        size = _meta(file, 0, 0).page_bytes
+        for slot in (0, 1) if size in _PAGE_SIZES else ():
+            with suppress(StructError):
+                page = _read(file, _meta(file, slot, size).main_root * size, size)
+                flags, end = unpack_from("=HH", page, 10)
+                if flags == _LEAF:
+                    nodes = unpack_from(f"={(end - 16) // 2}H", page, 16)
+                    keys = (page[at + 8 : at + 8 + unpack_from("=H", page, at + 6)[0]] for at in nodes)
+                    found.append({key.decode(errors="replace") for key in keys})
+    return found
+
+
 FAILED_FILE = "commit-failed"
 """A file with the number of the last transaction whose commit failed. It has no meaning when there are later ones."""
 

@@ -74,6 +74,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from shardkv.first_format import WORK, is_old_peer, is_old_settings, way_on
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.tools.toml_file import (
@@ -164,10 +165,20 @@ class PeerSettings:
         )
 
 
-def read_settings(path: Path) -> PeerSettings:
-    """Read the file of a peer. Raises `SettingsError`."""
+def _read_file(path: Path) -> TomlTable:
+    """A file of either kind. Raises `SettingsError` if it has another format."""
+    if (path.parent / WORK).exists():
+        raise SettingsError(f"{path.parent}: its upgrade is not finished: run `shardkv upgrade --dir {path.parent}`")
     found = TomlTable.read(path)
     found.integer("format", FORMAT, FORMAT)
+    if is_old_settings(found.values):
+        raise SettingsError(way_on(path))
+    return found
+
+
+def read_settings(path: Path) -> PeerSettings:
+    """Read the file of a peer. Raises `SettingsError`."""
+    found = _read_file(path)
     cluster = found.hex("cluster", CLUSTER_ID_BYTES)
     gid = found.integer("gid", 0, (1 << 31) - 1)
     peers: dict[int, Address] = {}
@@ -448,10 +459,12 @@ def split_name(name: str) -> tuple[int, int] | None:
 def read_manifest(folder: Path) -> Manifest | None:
     """The manifest of the cluster in `folder`, None if there is none. Raises `SettingsError`."""
     path = folder / FILE
-    if not path.exists():
+    if not path.exists() and not (folder / WORK).exists():
+        for directory in sorted(folder.glob("server-*-*")):
+            if is_old_peer(directory):  # imported, or gathered without the settings
+                raise SettingsError(way_on(directory))
         return None
-    found = TomlTable.read(path)
-    found.integer("format", FORMAT, FORMAT)
+    found = _read_file(path)
     groups = {}
     for gid, table in found.numbered("groups", 1 << 16).items():
         addresses = table.addresses("addresses")

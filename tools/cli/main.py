@@ -28,6 +28,7 @@ SECTIONS = {
         "token": ("token:token", "Make, list and withdraw tokens: who may use the cluster, and how."),
         "init": ("serve:init", "Write the settings files of a cluster on several machines."),
         "serve": ("serve:serve", "Run one peer."),
+        "upgrade": ("upgrade:upgrade", "Bring a cluster of an earlier release up to date."),
     },
     "Read disks": {
         "inspect": (".inspect.commands:inspect", "Read what is on a peer's disk: log, state, what happened when."),

@@ -20,6 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shardkv.config import NSHARDS
+from shardkv.first_format import is_old_peer, refuse_old_peer
 from shardkv.group_machine import GroupMachine, stored_shards
 from shardkv.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.raftlog.codec import CodecError
@@ -42,7 +43,8 @@ class NotThere(CannotOpen):
 
 
 def environments(directory: Path) -> dict[str, Path]:
-    """The environments of a peer's directory, by kind: "log" and "state". Raises `NotThere`."""
+    """The environments of a peer's directory, by kind: "log" and "state". Raises `NotThere`, and `FormatMismatch`
+    for a directory of the first release."""
     if not directory.is_dir():
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     found = {kind: directory / kind for kind in ("log", "state") if (directory / kind).is_dir()}
@@ -58,6 +60,7 @@ def environments(directory: Path) -> dict[str, Path]:
             raise NotThere(f"{path} is empty: {DATA_FILE} is missing")
         if not os.access(file, os.R_OK) or not os.access(path, os.X_OK):
             raise NotThere(f"this user may not read {file}")
+    refuse_old_peer(directory)
     return found
 
 
@@ -234,7 +237,7 @@ def open_log(directory: Path) -> Iterator[OpenPeer]:
         except TwoPeers:
             raise
         except (StoreError, CodecError) as error:
-            if not (directory / "log").is_dir():
+            if not (directory / "log").is_dir() or is_old_peer(directory):
                 raise
             trouble = str(error)
         else:

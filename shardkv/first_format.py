@@ -1,0 +1,69 @@
+"""Recognise what the first release has stored, and say what to do with it. Only `shardkv upgrade` reads such data.
+
+Its stamp and the `format` of its settings are those of the release after it. But its state/ has no table for keys that
+expire, and its settings have no secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from contextlib import suppress
+from pathlib import Path
+
+WORK = "upgrade.unfinished"
+"""A folder in the cluster's directory, from the beginning of a migration to its end."""
+STAMP_MAX = 2
+"""The first release wrote no higher stamp."""
+
+_KVSRV = ("shards", "rows", "sessions", "session_order")
+_GROUP = (*_KVSRV, "garbage", "group")
+
+
+def state_tables_of(gid: int, *, with_log: bool) -> tuple[str, ...]:
+    """The tables that state/ had. Without a log, the peer is a kvsrv."""
+    if not with_log:
+        return ("meta", *_KVSRV)
+    return ("meta", *(f"{table}@{slot}" for slot in (0, 1) for table in (_GROUP if gid else _KVSRV)))
+
+
+def is_old_peer(directory: Path) -> bool:
+    """Whether this is a peer's directory of the first release. LMDB does not open it, so it may be damaged."""
+    from shardkv.store.data_file import table_names  # which loads LMDB; the settings do without
+
+    kinds = [set(state_tables_of(gid, with_log=with_log)) for gid, with_log in ((0, False), (0, True), (1, True))]
+    return any(names in kinds for names in table_names(directory / "state"))
+
+
+def is_old_settings(keys: Container[str]) -> bool:
+    """Whether these are the keys of a peer's file, or of `cluster.toml`, of the first release."""
+    if "peers" in keys:
+        return "secret" not in keys and "admin" not in keys
+    return ("insecure" in keys or "retain_bases" in keys) and "keep_exports" not in keys
+
+
+def way_on(path: Path) -> str:
+    """The line about a file or a peer's directory of the first release."""
+    return (
+        f"{path} has the format of the first release: stop all peers, gather their directories and settings "
+        f"in one folder, and run `shardkv upgrade --dir {path.parent}`"
+    )
+
+
+def refuse_old_peer(directory: Path) -> None:
+    """Raises `FormatMismatch` if this is a peer's directory of the first release."""
+    from shardkv.store.engine import FormatMismatch
+
+    if is_old_peer(directory):
+        raise FormatMismatch(way_on(directory))
+
+
+def needs_migration(folder: Path) -> bool:
+    """Whether a cluster's directory has settings or data of the first release, or a migration that is not finished."""
+    import tomllib
+
+    for path in (folder / "cluster.toml", *folder.glob("server-*-*.toml")):
+        with suppress(OSError, ValueError):
+            if is_old_settings(tomllib.loads(path.read_text(encoding="utf-8"))):
+                return True
+    peers = (path for path in folder.glob("server-*-*") if not path.suffix)
+    return (folder / WORK).exists() or any(map(is_old_peer, peers))
