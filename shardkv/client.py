@@ -128,9 +128,9 @@ class Client:
         sessions: bool = True,
         resend: bool = False,
     ) -> None:
-        self.router = router
-        # The public methods check their arguments in the caller's thread. `run` then does the work on Trio.
-        self.run: Runner = run_here
+        self._router = router
+        # The public methods check their arguments in the caller's thread. `_run` then does the work on Trio.
+        self._run: Runner = run_here
         self.look: Callable[[bytes], Versioned | None] | None = None
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`)."""
         self.deadline_s = deadline_s
@@ -141,13 +141,13 @@ class Client:
     def here(self) -> Client:
         """The same client, for tasks that run in its own loop."""
         client = copy(self)
-        client.run = run_here
+        client._run = run_here
         return client
 
     @property
     def requests_sent(self) -> int:
         """How many requests this client has sent."""
-        return self.router.rpc.requests_sent
+        return self._router.rpc.requests_sent
 
     def _deadline(self, given: Any) -> float | None:
         return self.deadline_s if given is _DEFAULT else given
@@ -160,7 +160,7 @@ class Client:
         """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
         no default. Raises `Unavailable` at the deadline."""
         raw = key_bytes(key)
-        found = self.look(raw) if self.look is not None else await self.run(lambda: self._get(raw, deadline_s))
+        found = self.look(raw) if self.look is not None else await self._run(lambda: self._get(raw, deadline_s))
         if found is not None:
             return found
         if default is _NONE:
@@ -168,7 +168,7 @@ class Client:
         return default
 
     async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None:
-        reply = await self.read(Method.GET, [raw], raw, deadline_s)
+        reply = await self._read(Method.GET, [raw], raw, deadline_s)
         if reply.code is Code.NO_KEY:
             return None
         result_of(reply, uncertain=False)
@@ -194,13 +194,13 @@ class Client:
         """
         command = Put(key_bytes(key), value_bytes(value), version_number(version))
         if ttl is None and lock is None:
-            return int(await self.run(lambda: self.write(command, deadline_s)))
+            return int(await self._run(lambda: self._write(command, deadline_s)))
         raw, checks = command.key, [] if command.version is None else [Check(command.key, command.version)]
         if lock is not None:
             checks.append(lock.held)
         step = SetStep(raw, command.value, ttl_ms(ttl))
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
-        held, *found = await self.run(lambda: self.write(checked, deadline_s))
+        held, *found = await self._run(lambda: self._write(checked, deadline_s))
         if held:
             return int(found[0])
         if lock is not None:
@@ -215,7 +215,7 @@ class Client:
         """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
         again, it gets a greater version. Raises the same errors as `put`."""
         command = Delete(key_bytes(key), version_number(version))
-        return int(await self.run(lambda: self.write(command, deadline_s)))
+        return int(await self._run(lambda: self._write(command, deadline_s)))
 
     async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _DEFAULT) -> int:
         """Add to a number, and return the new one. It is stored as decimal text. A missing key counts as 0. Raises
@@ -249,7 +249,7 @@ class Client:
     async def ttl(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> float | None:
         """How many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
         raw = key_bytes(key)
-        reply = await self.run(lambda: self.read(Method.TTL, [raw], raw, deadline_s))
+        reply = await self._run(lambda: self._read(Method.TTL, [raw], raw, deadline_s))
         left_ms = result_of(reply, uncertain=False)
         return None if left_ms is None else left_ms / 1000
 
@@ -269,11 +269,11 @@ class Client:
         command = Transact(tuple(when), steps, tuple(otherwise))
         if not (command.checks or command.steps or command.otherwise):
             return txn.TxnResult(True, [])
-        held, *found = await self.run(lambda: self.write(command, deadline_s))
+        held, *found = await self._run(lambda: self._write(command, deadline_s))
         done = command.steps if held else command.otherwise
         return txn.TxnResult(held, [_step_result(step, result) for step, result in zip(done, found, strict=True)])
 
-    async def read(
+    async def _read(
         self,
         method: Method,
         args: list[Any],
@@ -285,7 +285,7 @@ class Client:
         """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
         says when to repeat the request."""
         limit = self._deadline(deadline_s)
-        finder = GroupFinder(self.router, of)
+        finder = GroupFinder(self._router, of)
         with trio.move_on_after(float("inf") if limit is None else limit):
             await finder.start()
             attempt_s = ATTEMPT_S
@@ -303,11 +303,11 @@ class Client:
                 await finder.refused(hint_of(reply))
         raise Unavailable(finder.timeout_text(limit))
 
-    async def write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Any:
+    async def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Any:
         """Do one write. The deadline covers everything: to find the group, to wait for a free place in the session,
         and all attempts."""
         limit = self._deadline(deadline_s)
-        finder = GroupFinder(self.router, command.key)
+        finder = GroupFinder(self._router, command.key)
         write, answered = None, False
         try:
             with trio.move_on_after(float("inf") if limit is None else limit):
@@ -348,14 +348,14 @@ class Client:
         wanted = {key: key_bytes(key) for key in keys}
 
         async def one(key: K) -> Versioned | KvError:
-            in_flight = self._in_flight[self.router.owner(wanted[key])]
+            in_flight = self._in_flight[self._router.owner(wanted[key])]
             found = await in_flight.use(None, lambda: self._get(wanted[key], deadline_s))
             if found is None:
                 return NoKey(f"no such key: {key!r}")
             in_flight.learn_size(len(found.value))
             return found
 
-        return await self.run(lambda: call_each(wanted, one))
+        return await self._run(lambda: call_each(wanted, one))
 
     async def put_many(
         self, values: Mapping[K, bytes], *, deadline_s: float | None = _DEFAULT
@@ -366,10 +366,10 @@ class Client:
 
         async def one(key: K) -> int:
             command = commands[key]
-            in_flight = self._in_flight[self.router.owner(command.key)]
-            return int(await in_flight.use(len(command.value), lambda: self.write(command, deadline_s)))
+            in_flight = self._in_flight[self._router.owner(command.key)]
+            return int(await in_flight.use(len(command.value), lambda: self._write(command, deadline_s)))
 
-        return await self.run(lambda: call_each(commands, one))
+        return await self._run(lambda: call_each(commands, one))
 
     def scan(
         self,
@@ -415,20 +415,20 @@ class Client:
         exact = key is not None
         return Watch(self, key_bytes(key if exact else prefix), exact, after)
 
-    async def shards(self, deadline_s: Any = _DEFAULT) -> int:
+    async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
         """How many shards there are. Raises `Unavailable` if the controllers do not reply before the deadline."""
         limit = self._deadline(deadline_s)
         with trio.move_on_after(float("inf") if limit is None else limit):
-            return len((await self.router.config()).shards)
-        raise Unavailable(GroupFinder(self.router, 0).timeout_text(limit))
+            return len((await self._router.config()).shards)
+        raise Unavailable(GroupFinder(self._router, 0).timeout_text(limit))
 
-    async def page(
+    async def _page(
         self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT
     ) -> tuple[list[Row], bytes | None]:
         """One page of one shard: its rows, and where the next page begins; None after the last page."""
         args = [shard, start, stop, limit, MAX_PAGE_BYTES]
-        in_flight = self._in_flight[self.router.owner(shard)]
-        reply = await in_flight.use(None, lambda: self.read(Method.SCAN, args, shard, deadline_s))
+        in_flight = self._in_flight[self._router.owner(shard)]
+        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, deadline_s))
         result_of(reply, uncertain=False)
         found = list(rows_of(reply.fields[0]))
         rows = [Row(key, value, version) for key, value, version in found if value is not None]
@@ -504,7 +504,7 @@ class Scan:
         self._start = start
         self._stop = stop
         self._left = limit
-        self.page_rows = MAX_PAGE_ROWS
+        self._page_rows = MAX_PAGE_ROWS
         """The most rows to ask for at a time."""
         self._deadline = deadline_s
         self._rows: deque[Row] = deque()
@@ -521,7 +521,7 @@ class Scan:
 
     async def __anext__(self) -> Row:
         if not self._rows:
-            await self._client.run(self._merge)
+            await self._client._run(self._merge)
         if not self._rows:
             raise StopAsyncIteration
         return self._rows.popleft()
@@ -533,11 +533,11 @@ class Scan:
             if self._rows or self._left == 0:
                 return
             if self._wanted is None:
-                self._wanted = dict.fromkeys(range(await self._client.shards(self._deadline)), self._start)
+                self._wanted = dict.fromkeys(range(await self._client._shards(self._deadline)), self._start)
             if self._wanted:
                 await self._fill(self._wanted)
             rows: list[Row] = []
-            while self._heap and not self._wanted and len(rows) < self.page_rows and len(rows) != self._left:
+            while self._heap and not self._wanted and len(rows) < self._page_rows and len(rows) != self._left:
                 rows.append(self._pop(self._wanted))
             if self._left is not None:
                 self._left -= len(rows)
@@ -558,11 +558,11 @@ class Scan:
         """Read the pages that are wanted. If reading one fails, it stays wanted."""
 
         async def one(shard: int) -> None:
-            limit = min(self._left or self.page_rows, self.page_rows)
+            limit = min(self._left or self._page_rows, self._page_rows)
             rows: list[Row] = []
             after: bytes | None = wanted[shard]
             while after is not None and not rows:  # all rows of a page may have expired
-                rows, after = await self._client.page(shard, after, self._stop, limit, self._deadline)
+                rows, after = await self._client._page(shard, after, self._stop, limit, self._deadline)
             del wanted[shard]
             if rows:
                 self._pages[shard] = rows[::-1]
@@ -772,10 +772,10 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
             try:
                 yield client
             finally:
-                client.run = _closed
+                client._run = _closed
     else:
         background = Background(network)
-        client.run = background.awaited
+        client._run = background.awaited
         try:
             yield client
         finally:
@@ -798,7 +798,7 @@ def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
 
 
 def _finished(call: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never suspends, because its `run` blocks the thread."""
+    """The result of a coroutine that never suspends, because its `_run` blocks the thread."""
     try:
         call.send(None)
     except StopIteration as end:
@@ -899,7 +899,7 @@ class SyncClient:
             if self._process != os.getpid():
                 network, self._client = self._make()
                 self._background = Background(network)
-                self._client.run = self._background.blocking
+                self._client._run = self._background.blocking
                 self._process = os.getpid()
             return self._client
 

@@ -54,7 +54,7 @@ class Watch:
     """
 
     def __init__(self, client: Client, prefix: bytes, exact: bool, after: str) -> None:
-        self._run = client.run
+        self._run = client._run
         self._client = client.here()
         self._prefix = prefix
         self._exact = exact
@@ -107,14 +107,14 @@ class Watch:
     async def _begin(self) -> None:
         """Find out where to begin. Without a position for each shard, the present state comes first."""
         client = self._client
-        count = await client.shards(None)
-        shards = [client.router.shard_of(self._prefix)] if self._exact else list(range(count))
+        count = await client._shards(None)
+        shards = [client._router.shard_of(self._prefix)] if self._exact else list(range(count))
         if set(self._known) == set(shards):
             self._asked = dict(self._known)
             return
         self._known, asked = {}, {}
         for shard in shards:
-            reply = await client.read(Method.WATCH, [shard, self._prefix, self._exact, None], shard, None)
+            reply = await client._read(Method.WATCH, [shard, self._prefix, self._exact, None], shard, None)
             asked[shard] = int(result_of(reply, uncertain=False))
         self._asked, self._repeating = asked, set(shards)
         self._scan = client.scan(prefix=self._prefix, deadline_s=None)
@@ -145,13 +145,13 @@ class Watch:
         for shard in self._asked:
             if shard not in self._polling:
                 self._polling.add(shard)
-                self._client.router.rpc.start_soon(partial(self._poll, shard, self._round))
+                self._client._router.rpc.start_soon(partial(self._poll, shard, self._round))
 
     async def _poll(self, shard: int, begun: int) -> None:
         """One request. Its answer waits here for the caller."""
         args = [shard, self._prefix, self._exact, self._asked[shard]]
         try:
-            reply = await self._client.read(Method.WATCH, args, shard, None, ask_again_s=ASK_AGAIN_S)
+            reply = await self._client._read(Method.WATCH, args, shard, None, ask_again_s=ASK_AGAIN_S)
             if begun != self._round:
                 return
             if reply.code is Code.BEHIND:

@@ -47,11 +47,11 @@ class Lock:
     """
 
     def __init__(self, client: Client, name: str | bytes, ttl: float, deadline_s: float | None) -> None:
-        self.key = key_bytes(name)
+        self._key = key_bytes(name)
         self.token = 0
         """A number that is greater than that of every earlier holder; 0 if this client does not hold the lock."""
-        self.ttl = (ttl_ms(ttl) or 0) / 1000
-        self._run = client.run
+        self._ttl = (ttl_ms(ttl) or 0) / 1000
+        self._run = client._run
         self._client = client.here()
         self._deadline_s = deadline_s
         self._value = b""
@@ -68,8 +68,8 @@ class Lock:
         """The check for `txn(when=[lock.held])`: this client still holds the lock. Raises `LockLost` if it knows that it does
         not."""
         if self.lost:
-            raise LockLost(f"the lock {self.key!r:.60} is not held")
-        return Check(self.key, self.token)
+            raise LockLost(f"the lock {self._key!r:.60} is not held")
+        return Check(self._key, self.token)
 
     @property
     def lost(self) -> bool:
@@ -92,18 +92,18 @@ class Lock:
 
     async def _acquire(self) -> None:
         self.token, self._is_used = 0, False
-        self._value = self._client.router.rng.randbytes(16)
+        self._value = self._client._router.rng.randbytes(16)
         try:
             with trio.move_on_after(float("inf") if self._deadline_s is None else self._deadline_s):
                 while not await self._try():
                     pass
                 self._renewal = trio.CancelScope()
-                self._client.router.rpc.start_soon(self._renew)
+                self._client._router.rpc.start_soon(self._renew)
                 return
-            raise Unavailable(f"somebody else holds the lock {self.key!r:.60}")
+            raise Unavailable(f"somebody else holds the lock {self._key!r:.60}")
         finally:
             if not self.token:  # the last attempt may still succeed
-                self._client.router.rpc.start_soon(partial(self._give_back, self._value))
+                self._client._router.rpc.start_soon(partial(self._give_back, self._value))
 
     async def _try(self) -> bool:
         """Take the lock, or wait until it is free."""
@@ -111,9 +111,9 @@ class Lock:
         while True:
             try:
                 done = await self._client.txn(
-                    txn.put(self.key, self._value, ttl=self.ttl),
-                    when=[txn.check(self.key, version=0)],
-                    otherwise=[txn.get(self.key)],
+                    txn.put(self._key, self._value, ttl=self._ttl),
+                    when=[txn.check(self._key, version=0)],
+                    otherwise=[txn.get(self._key)],
                 )
             except Maybe:
                 continue  # `asked` stays: if this attempt did it, the time began then
@@ -131,12 +131,12 @@ class Lock:
 
     def _hold(self, token: int, asked: float) -> None:
         """The servers have given the lock, or prolonged it, after this client had asked at this time."""
-        self.token, self._until = token, asked + SURE * self.ttl
+        self.token, self._until = token, asked + SURE * self._ttl
         self._until_real = _machine_s() + self._until - trio.current_time()
 
     async def _freed(self) -> None:
         """Wait until the key is missing."""
-        async for change in self._client.watch(self.key):
+        async for change in self._client.watch(self._key):
             if change.value is None:
                 return
 
@@ -144,16 +144,16 @@ class Lock:
         """Renew the lock three times in its time, until it is released or lost."""
         with self._renewal:
             while True:
-                await trio.sleep_until(self._until - SURE * self.ttl * 2 / 3)
+                await trio.sleep_until(self._until - SURE * self._ttl * 2 / 3)
                 if not self._is_used:  # the caller was cancelled while it got the lock
                     break
                 asked = trio.current_time()
                 with trio.move_on_at(self._until):
                     try:
-                        held = Check(self.key, self.token)
-                        done = await self._client.txn(txn.expire(self.key, self.ttl), when=[held], deadline_s=None)
+                        held = Check(self._key, self.token)
+                        done = await self._client.txn(txn.expire(self._key, self._ttl), when=[held], deadline_s=None)
                     except KvError:
-                        await trio.sleep(self.ttl / 20)
+                        await trio.sleep(self._ttl / 20)
                         continue
                     if done:
                         self._hold(self.token, asked)
@@ -168,14 +168,16 @@ class Lock:
         if self.token:
             self.token = 0
             given = trio.Event()
-            self._client.router.rpc.start_soon(partial(self._give_back, self._value, given))
+            self._client._router.rpc.start_soon(partial(self._give_back, self._value, given))
             await given.wait()
 
     async def _give_back(self, value: bytes, given: trio.Event | None = None) -> None:
         """Delete the key if it still has this holder's value. The task belongs to the client, so it also runs if the caller
         is cancelled."""
         with suppress(KvError):
-            await self._client.txn(txn.delete(self.key), when=[txn.check(self.key, value=value)], deadline_s=self.ttl)
+            await self._client.txn(
+                txn.delete(self._key), when=[txn.check(self._key, value=value)], deadline_s=self._ttl
+            )
         if given is not None:
             given.set()
 
@@ -198,7 +200,7 @@ class Lock:
         if not lost:
             await self.release()
         elif kind is None or cancelled:
-            raise LockLost(f"the lock {self.key!r:.60} was lost")
+            raise LockLost(f"the lock {self._key!r:.60} was lost")
         return False
 
 
@@ -280,7 +282,7 @@ class SyncLock:
     def check(self) -> None:
         """Raise `LockLost` if the lock is lost."""
         if self.lost:
-            raise LockLost(f"the lock {self._lock.key!r:.60} was lost")
+            raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
 
     def __enter__(self) -> Self:
         self._finished(self._lock.acquire())
@@ -292,4 +294,4 @@ class SyncLock:
         lost = self.lost
         self._finished(self._lock.release())
         if lost and kind is None:
-            raise LockLost(f"the lock {self._lock.key!r:.60} was lost")
+            raise LockLost(f"the lock {self._lock._key!r:.60} was lost")

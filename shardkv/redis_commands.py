@@ -438,10 +438,10 @@ async def _get_some(client: Client, keys: Sequence[bytes]) -> list[Any]:
     """The results of `GetStep`s for the first keys, at least one. They are read at one moment, in one group, and have at
     most 1 MiB. (`Client.get_many` has no such limit.) Raises `KvError`."""
     if len(keys) > 1:
-        reply = await client.read(Method.GET_MANY, [list(keys)], keys[0])
+        reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
         if rows := rows_in(result_of(reply, uncertain=False)):
             return rows
-    reply = await client.read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
+    reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
     return [None if reply.code is Code.NO_KEY else [result_of(reply, uncertain=False), reply.fields[1], None]]
 
 
@@ -505,7 +505,7 @@ class Job:
             for number in part:
                 owner, step = self._steps[number]
                 try:
-                    groups[self._client.router.owner(key_bytes(step.key))].append(number)
+                    groups[self._client._router.owner(key_bytes(step.key))].append(number)
                 except Refused as refused:
                     self._fail([owner], refused)
             await call_each(map(tuple, groups.values()), self._get_in_group)
@@ -537,7 +537,7 @@ class Job:
     async def _write_all(self) -> None:
         """All shards at once."""
         try:
-            shards = await self._client.shards()
+            shards = await self._client._shards()
         except KvError as error:
             self._fail(range(len(self._actions)), error)
             return
@@ -563,7 +563,7 @@ class Job:
         owners = dict.fromkeys(self._steps[number][0] for number in numbers)
         command, results = joined([self._steps[number][1] for number in numbers])
         try:
-            found = results(await self._client.write(command))
+            found = results(await self._client._write(command))
         except (NotANumber, SeveralShards, Refused) as error:  # one of them is impossible, so none was done
             half = len(numbers) // 2
             if len(owners) > 1:
@@ -615,10 +615,10 @@ class KeyCalls:
         found: list[bytes] = []
         size = 0
         stop = prefix_stop(key_bytes(prefix))
-        for shard in range(await client.shards()):  # `client.scan` would keep a page of each shard
+        for shard in range(await client._shards()):  # `client.scan` would keep a page of each shard
             start: bytes | None = prefix
             while start is not None:
-                rows, start = await client.page(shard, start, stop, SCAN_ROWS)
+                rows, start = await client._page(shard, start, stop, SCAN_ROWS)
                 keys = await _matching(rows, matches, len(pattern))
                 found += keys
                 size += size_of(keys)
@@ -637,10 +637,10 @@ class KeyCalls:
         shard, start = self._place(integer(cursor), prefix)
         if given.get(b"TYPE", b"string").lower() != b"string":
             return [b"0", []]
-        shards, stop = await client.shards(), prefix_stop(prefix)
+        shards, stop = await client._shards(), prefix_stop(prefix)
         found: list[bytes] = []
         while left > 0 and shard < shards:
-            rows, after = await client.page(shard, start, stop, left)
+            rows, after = await client._page(shard, start, stop, left)
             found += await _matching(rows, matches, len(pattern))
             left -= len(rows)
             shard, start = (shard + 1, prefix) if after is None else (shard, after)
@@ -665,15 +665,15 @@ class KeyCalls:
 
     async def dbsize(self, client: Client) -> int:
         """DBSIZE: the number of keys. While shards move, it may count some twice, or not at all."""
-        await client.shards()
+        await client._shards()
         with trio.move_on_after(REFRESH_S):
-            await client.router.refresh()
-        config = await client.router.config()
+            await client._router.refresh()
+        config = await client._router.config()
         total = 0
         for gid in sorted(set(config.shards) - {0}):
             shard = config.shards_of(gid)[0]
-            await client.page(shard, b"", b"", 1)  # finds the leader, which knows the newest state
-            status = await client.read(Method.STATUS, [], shard)
+            await client._page(shard, b"", b"", 1)  # finds the leader, which knows the newest state
+            status = await client._read(Method.STATUS, [], shard)
             total += sum(row[4] for row in status.fields[0] if row[1] == "serving")
         return total
 
@@ -690,19 +690,19 @@ class KeyCalls:
     async def _flush(self, client: Client) -> None:
         async def delete(keys: tuple[bytes, ...]) -> None:
             try:
-                await client.write(Transact((), tuple(map(DeleteStep, keys))))
+                await client._write(Transact((), tuple(map(DeleteStep, keys))))
             except Refused:
                 if not (half := len(keys) // 2):
                     raise
                 await delete(keys[:half])  # the request may be too long for the server
                 await delete(keys[half:])
 
-        for shard in range(await client.shards()):
+        for shard in range(await client._shards()):
             start: bytes | None = b""
             while start is not None:
                 parts: list[tuple[bytes, ...]] = []
                 while start is not None and len(parts) < PARTS:
-                    rows, start = await client.page(shard, start, None, MAX_STEPS)
+                    rows, start = await client._page(shard, start, None, MAX_STEPS)
                     if rows:
                         parts.append(tuple(row.key for row in rows))
                 for failed in (await call_each(parts, delete)).values():
@@ -711,21 +711,21 @@ class KeyCalls:
 
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
         """The script that adds to the time of a lock, if it is still the caller's and has one."""
-        _, found = await client.write(Transact((), (GetStep(key),)))
+        _, found = await client._write(Transact((), (GetStep(key),)))
         if found is None or found[0] != token or found[2] is None:
             return 0
         ttl_ms = integer(ttl) + (0 if replace == b"1" else found[2])
         if ttl_ms <= 0:
             return 1
         step = ExpireStep(key, min(ttl_ms, MAX_TTL_MS))
-        held, *_ = await client.write(Transact((Check(key, version=found[1]),), (step,)))
+        held, *_ = await client._write(Transact((Check(key, version=found[1]),), (step,)))
         return int(held)
 
 
 async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
     """WATCH: the versions of keys, 0 for those that are missing."""
     versions: dict[bytes, int] = {}
-    left = sorted(map(key_bytes, keys), key=client.router.owner)
+    left = sorted(map(key_bytes, keys), key=client._router.owner)
     while left:
         found = [row[1] if row else 0 for row in await _get_some(client, left[:KEYS_TOGETHER])]
         versions.update(zip(left, found, strict=False))
@@ -735,7 +735,7 @@ async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
 
 async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[Any]:
     """The results of `GetStep`s in one shard at one moment, without a write, and without the times until they expire."""
-    shards = await client.shards()
+    shards = await client._shards()
     if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
         raise SeveralShards("the keys are in several shards")
     distinct = list(dict.fromkeys(keys))

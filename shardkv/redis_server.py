@@ -121,7 +121,7 @@ class _Request:
 def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
     """The clients that send a user's commands to other peers. They share what they know about the groups."""
     first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
-    return first, *(Client(first.router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
+    return first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
 
 
 _ROWS: dict[Method, Callable[..., list[Any]]] = {
@@ -396,7 +396,7 @@ class RedisServer:
     def _ask_node(self, connection: Connection, actions: Sequence[Action]) -> bool:
         """Let this peer's own node do some actions, as one request. Returns False if that is not possible."""
         steps = actions[0].steps if len(actions) == 1 else [step for action in actions for step in action.steps]
-        request = self._request(connection.client.router, steps, actions[0].read)
+        request = self._request(connection.client._router, steps, actions[0].read)
         if request is None:
             return False
         method, args, results = request
@@ -533,7 +533,7 @@ class RedisServer:
             )
             clients = self._clients_of(user)
             for others in self._clients.values():  # the controllers may be down
-                clients[0].router.learn_from(others[0].router)
+                clients[0]._router.learn_from(others[0]._router)
             self._clients[token] = clients
         connection.client = self._clients[token][connection.number % CLIENTS]
         connection.reader.limit_bytes = min(COMMAND_BYTES, self._limits.frame_bytes_max)
@@ -631,7 +631,7 @@ _WITHIN_MULTI = (b"EXEC", b"DISCARD", b"EVAL", b"EVALSHA", b"QUIT")
 
 
 async def _execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
-    holds, *results = await client.write(command)
+    holds, *results = await client._write(command)
     return answers(queued, results) if holds else ABORTED
 
 

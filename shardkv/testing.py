@@ -1,8 +1,7 @@
 """Test your own programs under crashes and network failures, with pytest.
 
 `docs/simulated-network.md` is for any program that uses Trio, `docs/testing-servers.md` for any server process, and
-`docs/testing-your-own.md` for programs that use shardkv. All lead from the installation to the first tests. This
-module is provisional: its names and arguments may change.
+`docs/testing-your-own.md` for programs that use shardkv. All lead from the installation to the first tests.
 
 The fixtures are there as soon as shardkv is installed, without an import:
 

@@ -650,7 +650,7 @@ def _not_usable(why: str, report: UpReport) -> str:
     return "; ".join([f"the cluster cannot be used: {why}", *report.troubles.values()])
 
 
-class ProcessCluster(LocalCluster):
+class ProcessCluster:
     """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end
     with the block.
 
@@ -662,8 +662,11 @@ class ProcessCluster(LocalCluster):
     def __init__(self, folder: Path, **layout: Any) -> None:
         """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others."""
         share_token()
-        super().__init__(folder)
+        self._local = LocalCluster(folder)
+        self.folder = self._local.folder
+        """The cluster's directory, for `--dir`."""
         self.layout = Layout(**layout)
+        """What the cluster was created with, for `up`."""
 
     @property
     def controllers(self) -> list[str]:
@@ -677,6 +680,38 @@ class ProcessCluster(LocalCluster):
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `await work(*args)` in a test without `async`."""
         return trio.run(work, *args)
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """The addresses of the peers by name, of one group or of all."""
+        return self._local.addresses(gid)
+
+    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
+        """Start the peers that are down, and wait until each group has a leader."""
+        return await self._local.up(layout, limit_s)
+
+    async def leader(self, gid: int, limit_s: float = 10.0) -> str:
+        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
+        return await self._local.leader(gid, limit_s)
+
+    async def kill(self, name: str) -> None:
+        """`kill -9` one peer."""
+        await self._local.kill(name)
+
+    async def stop(self, name: str) -> None:
+        """Let one peer hand over leadership and end."""
+        await self._local.stop(name)
+
+    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
+        """Start one peer, and wait until it listens."""
+        await self._local.start(name, limit_s)
+
+    def pause(self, name: str) -> None:
+        """Stop the process of a peer for a while (SIGSTOP)."""
+        self._local.pause(name)
+
+    def resume(self, name: str) -> None:
+        """Continue the process of a peer (SIGCONT)."""
+        self._local.resume(name)
 
     async def __aenter__(self) -> Self:
         await self._begin()
@@ -711,7 +746,7 @@ class ProcessCluster(LocalCluster):
 
     async def _end_all(self) -> None:
         with trio.CancelScope(shield=True):
-            await self.kill_all()
-        left = [name for name, process in self.processes.items() if process.is_running()]
+            await self._local.kill_all()
+        left = [name for name, process in self._local.processes.items() if process.is_running()]
         if left:
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")

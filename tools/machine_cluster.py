@@ -124,13 +124,14 @@ async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: fl
     return f"{limit_s:.0f} s after the last command, not all peers have applied it: {applied}"
 
 
-class ProcessGroup(RunsMachine, ProcessCluster):
+class ProcessGroup(ProcessCluster):
     """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
     `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
 
     def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3) -> None:
         super().__init__(folder, ctrl_peers=replicas)
-        self.machine = machine
+        self._local = RunsMachine(folder)
+        self._local.machine = machine
 
     async def call(self, command: bytes, deadline_s: float = ANSWER_S) -> bytes:
         """Send a command until there is a reply, and return that. The command takes effect exactly once.
@@ -152,5 +153,5 @@ class ProcessGroup(RunsMachine, ProcessCluster):
         assert not wrong, wrong
 
     def _need_no_deaths(self) -> None:
-        if deaths := self.deaths():
+        if deaths := self._local.deaths():
             raise ClusterError("; ".join(deaths))

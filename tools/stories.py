@@ -39,7 +39,7 @@ def write_directories(world: SimWorld, folder: Path) -> list[Path]:
     exists already."""
     cluster = world.rng("cluster id").randbytes(16)
     made = []
-    for (host, kind), disk in sorted(world.disks.items()):
+    for (host, kind), disk in sorted(world._disks.items()):
         directory = folder / host
         _, gid, peer = host.split("-")
         stamp = Stamp(kind, cluster, int(gid), int(peer), incarnation=1)
@@ -102,7 +102,7 @@ def make(name: str, folder: Path) -> list[Path]:
         for gid in (1, 2):
             cluster.start_group(gid)
         cluster.store.start()
-        await cluster.controller_client().init({1: cluster.servers(1), 2: cluster.servers(2)}, deadline_s=30.0)
+        await cluster.controller_client().init({1: cluster._servers(1), 2: cluster._servers(2)}, deadline_s=30.0)
         await puts(cluster, "morning", 20)
         await trio.sleep(1.0)
         await story.play(world, cluster)
@@ -139,7 +139,7 @@ def cut(world: SimWorld, name: str) -> None:
 
 def stop_all(cluster: SimCluster) -> None:
     """All peers crash at the same time."""
-    for group in (cluster.store, *cluster.groups.values()):
+    for group in (cluster.store, *cluster._groups.values()):
         group.crash()
 
 
@@ -159,7 +159,7 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     group = cluster.group(GROUP)
     old = await group.wait_leader()
     others = [peer for peer in PEERS if peer != old]
-    backup = {place: disk.copy() for place, disk in world.disks.items() if place[0] in names()}
+    backup = {place: disk.copy() for place, disk in world._disks.items() if place[0] in names()}
     cut(world, group.names[old])
     await until(lambda: any(peer in group.leaders() for peer in others))
     await puts(cluster, "noon", 8)
@@ -167,7 +167,7 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     second = next(peer for peer in others if peer in group.leaders())
     voter = next(peer for peer in others if peer != second)
     group.crash(voter)
-    world.disks |= {place: disk for place, disk in backup.items() if place[0] == group.names[voter]}
+    world._disks |= {place: disk for place, disk in backup.items() if place[0] == group.names[voter]}
     group.start(voter)
     world.net.rejoin(group.names[old])
     cut(world, group.names[second])

@@ -26,9 +26,9 @@ class Operator:
     """A cluster with groups 1 and 2, and a client of its controllers."""
 
     def __init__(self, cluster: SimCluster, nursery: trio.Nursery) -> None:
-        self.cluster, self.nursery, self.net = cluster, nursery, cluster.world.net
-        rpc = self.net.rpc(cluster.world.host("operator"))
-        self.client = ControllerClient(rpc, cluster.store.addresses, cluster.world.rng("operator"))
+        self.cluster, self.nursery, self.net = cluster, nursery, cluster._world.net
+        rpc = self.net.rpc(cluster._world._host("operator"))
+        self.client = ControllerClient(rpc, cluster.store._addresses, cluster._world.rng("operator"))
 
     async def begin(self, change: Callable[[], Awaitable[int]]) -> None:
         async def ask() -> None:
@@ -40,7 +40,7 @@ class Operator:
 
     async def join_a_stopped_group(self, gid: int, request: bytes | None = None) -> None:
         other = self.cluster.controller_client()
-        await self.begin(partial(other.join, {gid: self.cluster.servers(gid)}, request=request))
+        await self.begin(partial(other.join, {gid: self.cluster._servers(gid)}, request=request))
 
     def lose_replies(self, method: Control) -> None:
         """For a second, each time the client calls this method."""
@@ -52,7 +52,7 @@ class Operator:
 
         async def lossy(*args: Any) -> Any:
             if args[0] is method:
-                for peer in self.cluster.store.addresses:
+                for peer in self.cluster.store._addresses:
                     self.net.block(peer, "operator")
                 self.nursery.start_soon(heal)
             return await call(*args)
@@ -69,8 +69,8 @@ class Operator:
             if step == "install":
                 patch.undo()
                 await command(mover, group, step, sent)
-                for peer in self.cluster.servers(2):
-                    self.net.isolate(peer, self.cluster.store.addresses)
+                for peer in self.cluster._servers(2):
+                    self.net.isolate(peer, self.cluster.store._addresses)
             return await command(mover, group, step, sent)
 
         patch.setattr(Mover, "_command", cut)
@@ -120,7 +120,7 @@ def test_the_repeats_of_a_cancel_leave_the_next_change_alone() -> None:
 
 def test_a_late_repeat_of_a_refused_change_is_refused() -> None:
     async def body(operator: Operator) -> None:
-        join = partial(operator.client.join, {2: operator.cluster.servers(2)}, request=REQUEST)
+        join = partial(operator.client.join, {2: operator.cluster._servers(2)}, request=REQUEST)
         with pytest.raises(Refused, match="member"):
             await join()
         await operator.client.leave([2])
@@ -173,7 +173,7 @@ def test_a_lost_group_that_reports_its_start_is_told_at_once(monkeypatch: pytest
         await operator.join_a_stopped_group(3)
         assert (await operator.client.status())["left"]
         operator.net.heal()
-        await operator.client.report(2, {"server-2-0": cluster.servers(2)[0]})
+        await operator.client.report(2, {"server-2-0": cluster._servers(2)[0]})
         await trio.sleep(0.5)
         assert not (await operator.client.status())["left"]
 

@@ -28,8 +28,8 @@ def with_two_groups(body: Callable[[SimCluster, Controller], Awaitable[None]], *
 
     async def whole(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=4, page_bytes=1)
-        controller = cluster.controller().controller
-        await cluster.set_up(controller)
+        controller = cluster._controller().controller
+        await cluster._set_up(controller)
         for gid in (2, 3):
             cluster.start_group(gid)
             await cluster.group(gid).wait_leader()
@@ -84,22 +84,22 @@ def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: p
         stops_at(monkeypatch, "copy", cluster.group(2).crash)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster.servers(2)}, REQUEST), told)
+            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}, REQUEST), told)
             await trio.sleep(5.0)
             assert not told and await serving(cluster, 1) != {}
-            assert await cluster.controller().controller.cancel() == 2  # the one that runs it finds out
+            assert await cluster._controller().controller.cancel() == 2  # the one that runs it finds out
         assert told == ["change 2 was cancelled"]
         current, _ = await controller.current()
         assert (current.num, list(current.groups), len(await serving(cluster, 1))) == (2, [1], 4)
         await serves_all(cluster)
         with pytest.raises(Refused, match="change 2 was cancelled"):
-            await controller.join({2: cluster.servers(2)}, REQUEST)
-        assert await controller.join({3: cluster.servers(3)}) == 3
+            await controller.join({2: cluster._servers(2)}, REQUEST)
+        assert await controller.join({3: cluster._servers(3)}) == 3
         assert (await controller.status()).left == {2: 2}  # what it has of the copies
         cluster.group(2).start()
         await cluster.group(2).wait_leader()
         assert await controller.clean() and (await controller.status()).left == {}
-        assert await controller.join({2: cluster.servers(2)}) == 4
+        assert await controller.join({2: cluster._servers(2)}) == 4
         await serves_all(cluster)
 
     with_two_groups(body)
@@ -113,17 +113,17 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
     async def body(cluster: SimCluster, controller: Controller) -> None:
         stops_at(monkeypatch, "copy", cluster.group(2).crash)
         with trio.move_on_after(5.0):
-            await controller.join({2: cluster.servers(2)})
-        later = cluster.controller().controller
+            await controller.join({2: cluster._servers(2)})
+        later = cluster._controller().controller
         with trio.fail_after(SILENCE_S + 15.0):
             await later.init_controller()
         assert list((await later.current())[0].groups) == [1]
         await serves_all(cluster)
         with trio.move_on_after(3 * SILENCE_S) as waits:
-            await later.join({2: cluster.servers(2)}, REQUEST)
+            await later.join({2: cluster._servers(2)}, REQUEST)
         assert waits.cancelled_caught
         cluster.group(2).start()
-        assert await later.join({2: cluster.servers(2)}, REQUEST) == 3
+        assert await later.join({2: cluster._servers(2)}, REQUEST) == 3
         await serves_all(cluster)
 
     with_two_groups(body)
@@ -144,9 +144,9 @@ def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypa
         monkeypatch.setattr(GroupCaller, "command", without_keep)
         stops_at(monkeypatch, "copy", cluster.group(2).crash)
         with pytest.raises(Refused):
-            await controller.join({2: cluster.servers(2)})
+            await controller.join({2: cluster._servers(2)})
         cluster.group(2).start()
-        assert await controller.join({2: cluster.servers(2)}) == 3
+        assert await controller.join({2: cluster._servers(2)}) == 3
         assert trio.current_time() >= deaf_until
         await serves_all(cluster)
 
@@ -157,7 +157,7 @@ def test_a_change_that_needs_an_operator_says_so(monkeypatch: pytest.MonkeyPatch
     async def body(cluster: SimCluster, controller: Controller) -> None:
         stops_at(monkeypatch, "install", cluster.group(2).crash)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(controller.join, {2: cluster.servers(2)})
+            nursery.start_soon(controller.join, {2: cluster._servers(2)})
             await trio.sleep(5.0)
             assert not (await controller.status()).trouble
             await trio.sleep(3 * SILENCE_S)
@@ -177,7 +177,7 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
 
         stops_at(monkeypatch, "copy", fill)
         with pytest.raises(Refused, match="change 2 was cancelled"), trio.fail_after(SILENCE_S + 15.0):
-            await controller.join({2: cluster.servers(2)})
+            await controller.join({2: cluster._servers(2)})
         await serves_all(cluster)
         assert await controller.clean()
 
@@ -189,7 +189,7 @@ def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
     frozen: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        await controller.join({2: cluster.servers(2)})
+        await controller.join({2: cluster._servers(2)})
         stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=frozen)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outcome_of, controller.leave([2]), [])
@@ -210,7 +210,7 @@ def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
 def test_a_group_whose_addresses_are_anothers_does_not_join() -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         with pytest.raises(Refused, match="group 5 is not at these addresses: server-1-0"):
-            await controller.join({5: cluster.servers(1)})
+            await controller.join({5: cluster._servers(1)})
         assert (await controller.status()).next == 1
 
     with_two_groups(body)
@@ -221,7 +221,7 @@ def test_a_change_finds_a_group_that_has_moved() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.join, {2: ("typo-0", "typo-1", "typo-2")})
             await trio.sleep(5.0)
-            await cluster.controller().controller.report(2, {name: name for name in cluster.servers(2)})
+            await cluster._controller().controller.report(2, {name: name for name in cluster._servers(2)})
         await serves_all(cluster)
 
     with_two_groups(body)
@@ -234,7 +234,7 @@ def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkey
         stops_at(monkeypatch, "install", cluster.group(2).crash, after=True)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster.servers(2)}), told)
+            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)
             await trio.sleep(5.0)
             await controller.cancel()
             await trio.sleep(60.0)
@@ -249,7 +249,7 @@ def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkey
         await cluster.group(2).wait_leader()
         while not await serving(cluster, 2):  # it knows nothing yet
             await trio.sleep(0.1)
-        await controller.join({2: cluster.servers(2)})  # meets it, and has it forget the shard first
+        await controller.join({2: cluster._servers(2)})  # meets it, and has it forget the shard first
         await serves_all(cluster)
 
     with_two_groups(body)
@@ -260,10 +260,10 @@ def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> N
     """Both groups live; another controller cancels, and both carry the change out."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        other = cluster.controller().controller
+        other = cluster._controller().controller
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster.servers(2)}), told)
+            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)
             await trio.sleep(0.02 + 0.03 * seed)
             try:
                 await other.cancel()
@@ -281,7 +281,7 @@ def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> N
 
 def test_a_group_that_is_switched_off_holds_up_no_deletes_elsewhere() -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        await controller.join({2: cluster.servers(2), 3: cluster.servers(3)})
+        await controller.join({2: cluster._servers(2), 3: cluster._servers(3)})
         cluster.group(3).crash()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.leave, [3])
@@ -326,7 +326,7 @@ def test_a_shard_that_is_refused_again_and_again_is_copied_after_longer_and_long
         monkeypatch.setattr(Mover, "_freeze", lying)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(outcome_of, controller.join({2: cluster.servers(2)}), told)
+            nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}), told)
             await trio.sleep(100.0)
             assert copies <= 2 * 10
             assert "not installed: shard" in (await controller.status()).trouble
@@ -341,7 +341,7 @@ def test_a_change_that_another_controller_has_finished_is_told_to_who_posted_it(
     """The answer to the post is lost, and by the time that its controller looks again the change is over."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        put, other = controller.store.put, cluster.controller().controller
+        put, other = controller.store.put, cluster._controller().controller
 
         async def late(key: str, value: bytes, version: int) -> int:
             new = await put(key, value, version)
@@ -351,6 +351,6 @@ def test_a_change_that_another_controller_has_finished_is_told_to_who_posted_it(
             return new
 
         controller.store.put = late  # type: ignore[method-assign]
-        assert await controller.join({2: cluster.servers(2)}) == (await other.current())[0].num == 2
+        assert await controller.join({2: cluster._servers(2)}) == (await other.current())[0].num == 2
 
     with_two_groups(body)

@@ -26,8 +26,8 @@ def last_group_leaves(body: Body) -> None:
 
     async def whole(world: SimWorld) -> None:
         cluster = SimCluster(world)
-        controller = cluster.controller().controller
-        await body(cluster, controller, (await cluster.set_up(controller)).leave([1]))
+        controller = cluster._controller().controller
+        await body(cluster, controller, (await cluster._set_up(controller)).leave([1]))
 
     simulate(whole, limit_s=60.0)
 
@@ -69,7 +69,7 @@ def test_a_key_that_came_after_the_look_is_kept_and_so_is_the_group() -> None:
         await serves_all(cluster)
         cluster.start_group(2)
         await cluster.group(2).wait_leader()
-        assert await controller.join({2: cluster.servers(2)}) == 3
+        assert await controller.join({2: cluster._servers(2)}) == 3
         await serves_all(cluster)
 
     last_group_leaves(body)
@@ -79,7 +79,7 @@ def test_without_a_key_the_last_group_leaves_and_one_that_comes_later_serves() -
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         assert await controller.leave([1]) == 2
         assert (await controller.current())[0] == empty
-        assert await controller.join({1: cluster.servers(1)}) == 3
+        assert await controller.join({1: cluster._servers(1)}) == 3
         await serves_all(cluster)
 
     last_group_leaves(body)
@@ -95,7 +95,7 @@ def test_who_finishes_a_given_up_change_later_gives_it_up_too() -> None:
         with trio.fail_after(5.0):
             await dies_at(controller, "request/" + REQUEST.hex(), empty)
         await client.delete(KEYS[0])
-        later = cluster.controller().controller
+        later = cluster._controller().controller
         await later.init_controller()
         current, _ = await later.current()
         assert (current.num, list(current.groups)) == (2, [1])
@@ -113,7 +113,7 @@ def test_the_first_to_record_decides_and_the_other_yields(given_up: bool) -> Non
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         client = cluster.client()
         await client.put(KEYS[0], b"v")
-        other = cluster.controller().controller
+        other = cluster._controller().controller
         gates = {who: Gate(who, config_key(2)) for who in (controller, other)}
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outcome_of, controller, empty)
@@ -129,7 +129,7 @@ def test_the_first_to_record_decides_and_the_other_yields(given_up: bool) -> Non
         assert current.num == 2 and bool(current.groups) is given_up
         assert current == (await other.past(2)).config
         if not given_up:
-            await other.join({1: cluster.servers(1)})
+            await other.join({1: cluster._servers(1)})
         await serves_all(cluster)
 
     last_group_leaves(body)

@@ -29,7 +29,7 @@ def test_a_group_that_was_given_up_forgets_its_shard_though_another_try_was_canc
 ) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         stops_at(monkeypatch, "install", cluster.group(2).crash, after=True)
-        groups = {2: cluster.servers(2)}
+        groups = {2: cluster._servers(2)}
         await cancelled(controller, controller.join(groups), Cancel.ACCEPT_LOSS)
         await cancelled(controller, controller.join(groups))
         cluster.group(2).start()
@@ -50,7 +50,7 @@ def test_a_shard_that_is_to_be_kept_is_kept_though_older_deletes_are_left_there(
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
         controller._cleans = False
-        await controller.join({2: cluster.servers(2)})
+        await controller.join({2: cluster._servers(2)})
         shard = (await controller.current())[0].shards_of(1)[0]
         for gid in (2, 1):
             await controller.move(shard, gid)
@@ -73,10 +73,10 @@ def test_a_restored_cluster_ends_a_change_to_a_group_that_was_not_restored() -> 
     async def body(cluster: SimCluster, controller: Controller) -> None:
         cluster.group(2).crash()
         with trio.move_on_after(5.0):
-            await controller.join({2: cluster.servers(2)})
-        restored = cluster.controller().controller
+            await controller.join({2: cluster._servers(2)})
+        restored = cluster._controller().controller
         restored._cluster = b"restored"
-        await restored.report(1, {name: name for name in cluster.servers(1)})
+        await restored.report(1, {name: name for name in cluster._servers(1)})
         await restored.cancel()
         await restored.init_controller()
         assert await restored.move(0, 1) == 3

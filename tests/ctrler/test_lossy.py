@@ -27,7 +27,7 @@ async def set_up(world: SimWorld, controllers: int) -> SimCluster:
     for group in (cluster.store, cluster.start_group(1), cluster.start_group(2)):
         group.start()
         await group.wait_leader()
-    await cluster.controller_client().init({1: cluster.servers(1)})
+    await cluster.controller_client().init({1: cluster._servers(1)})
     return cluster
 
 
@@ -50,7 +50,7 @@ def test_scenario_5d_with_a_controller_down_takes_seconds(controllers: int) -> N
             await client.put(f"k{number}", b"v", 0)
         leader = await cluster.store.wait_leader()
         cluster.store.crash((leader + 1) % controllers)
-        await control.join({2: cluster.servers(2)}, deadline_s=None)
+        await control.join({2: cluster._servers(2)}, deadline_s=None)
         for number in range(60):
             assert await client.get(f"k{number}") == (b"v", 1)
         await control.leave([1], deadline_s=None)
@@ -66,7 +66,7 @@ def test_queries_are_answered_while_shards_move(controllers: int) -> None:
     async def body(world: SimWorld) -> tuple[list[float], float]:
         cluster = await set_up(world, controllers)
         asking, moving = cluster.controller_client(), cluster.controller_client()
-        await moving.join({2: cluster.servers(2)})
+        await moving.join({2: cluster._servers(2)})
         spoil(world)
         took: list[float] = []
         answered = [world.now()]

@@ -51,13 +51,13 @@ def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_free
         target.start()
         leader = await source.wait_leader()
         await target.wait_leader()
-        rpc = world.net.rpc(world.host("controller"))
-        give, take = (GroupCaller(rpc, g.gid, g.addresses, rng=world.rng("clerk", g.gid)) for g in (source, target))
+        rpc = world.net.rpc(world._host("controller"))
+        give, take = (GroupCaller(rpc, g._gid, g._addresses, rng=world.rng("clerk", g._gid)) for g in (source, target))
         commands = [Install(0, 1, EMPTY_SUMMARY), *(Put(b"%d" % n, bytes(100)) for n in range(200))]
         for command in commands:
             assert (await give.command(encode_command(command), deadline_s=10.0))[0] == 0
         cut_off = source.names[(leader + 1) % 3]
-        world.net.isolate(cut_off, source.addresses)
+        world.net.isolate(cut_off, source._addresses)
 
         async def kill_when_it_copies() -> None:
             while record_of(source.peers[(leader + 2) % 3]).state is not State.FROZEN:
@@ -82,14 +82,14 @@ def test_while_the_target_is_dead_it_is_the_target_that_is_waited_for(seed: int)
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=1, page_bytes=2000)
-        controller = cluster.controller().controller
-        await cluster.set_up(controller)
+        controller = cluster._controller().controller
+        await cluster._set_up(controller)
         client = cluster.client()
         for number in range(40):
             await client.put(b"k%d" % number, bytes(500))
         cluster.start_group(2)
         await cluster.group(2).wait_leader()
-        await controller.join({2: cluster.servers(2)})
+        await controller.join({2: cluster._servers(2)})
         copies = 0
         command = Mover._command
 

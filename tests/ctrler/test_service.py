@@ -29,12 +29,14 @@ def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> N
         await cluster.store.wait_leader()
         await cluster.group(1).wait_leader()
         client = cluster.controller_client()
-        assert await client.init({1: cluster.servers(1)}) == 1
+        assert await client.init({1: cluster._servers(1)}) == 1
         ids = [b"a" * 16, b"b" * 16, b"c" * 16]
 
         async def ask(number: int, deadline_s: float) -> None:
             with pytest.raises(KvError):
-                await client.join({2 + number: cluster.servers(2 + number)}, request=ids[number], deadline_s=deadline_s)
+                await client.join(
+                    {2 + number: cluster._servers(2 + number)}, request=ids[number], deadline_s=deadline_s
+                )
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, 0, 4.0)  # nobody of group 2 runs
@@ -52,7 +54,7 @@ def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> N
         why = "it was cancelled before it began"
         assert await client.request_state(ids[2]) == ("cancelled", 0, why)
         with pytest.raises(Refused, match=why):  # who has not heard it asks again
-            await client.join({4: cluster.servers(4)}, request=ids[2], deadline_s=5.0)
+            await client.join({4: cluster._servers(4)}, request=ids[2], deadline_s=5.0)
         assert (await client.query()).num == 2
         with pytest.raises(Refused, match="no change of this request"):
             await client.cancel(ids[1])
@@ -73,11 +75,11 @@ def test_a_change_that_waits_may_be_asked_for_again_while_too_many_wait(monkeypa
         await cluster.store.wait_leader()
         await cluster.group(1).wait_leader()
         client = cluster.controller_client()
-        await client.init({1: cluster.servers(1)})
+        await client.init({1: cluster._servers(1)})
         made: list[int] = []
 
         async def join(gid: int) -> None:
-            made.append(await client.join({gid: cluster.servers(gid)}))
+            made.append(await client.join({gid: cluster._servers(gid)}))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(join, 2)
@@ -102,9 +104,9 @@ def test_a_record_that_a_stranger_wrote_ends_no_controller() -> None:
         await cluster.store.wait_leader()
         await cluster.group(1).wait_leader()
         client = cluster.controller_client()
-        await client.init({1: cluster.servers(1)})
+        await client.init({1: cluster._servers(1)})
         stranger = make_group_client(
-            world.net.rpc(world.host("stranger")), cluster.store.addresses, rng=world.rng("stranger")
+            world.net.rpc(world._host("stranger")), cluster.store._addresses, rng=world.rng("stranger")
         )
         value, version = await stranger.get(CURRENT)
         await stranger.put(CURRENT, b"oops", version)
@@ -125,7 +127,7 @@ def test_a_controller_starts_on_records_of_another_format_and_says_so() -> None:
         cluster.store.start()
         leader = cluster.store.peers[await cluster.store.wait_leader()]
         stranger = make_group_client(
-            world.net.rpc(world.host("stranger")), cluster.store.addresses, rng=world.rng("stranger")
+            world.net.rpc(world._host("stranger")), cluster.store._addresses, rng=world.rng("stranger")
         )
         await stranger.put(CURRENT, dumps([1, "a configuration of an older program"]), 0)
         found = configuration(leader.node.view, 4)
@@ -166,10 +168,10 @@ def test_a_program_that_asks_too_much_does_not_hold_up_the_operator() -> None:
         group = (await start_cluster(world, groups=1, replicas=1)).group(0)
         server = group.peers[await group.wait_leader()].server
         assert server is not None
-        program, replies = world.host("program"), list[Any]()
+        program, replies = world._host("program"), list[Any]()
         program.role = Role.READ
         server.on_requests([SimRequest(Control.QUERY, [None], replies.append, program) for _ in range(100)])
-        server.on_requests([SimRequest(Control.QUERY, [None], lambda _: replies.append("op"), world.host("operator"))])
+        server.on_requests([SimRequest(Control.QUERY, [None], lambda _: replies.append("op"), world._host("operator"))])
         await trio.sleep(1)
         assert replies.index("op") < 3
         for _ in range(2):

@@ -41,8 +41,8 @@ def test_a_shard_is_not_installed_in_a_group_that_has_one_of_the_addresses() -> 
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=2)
-        first = cluster.controller()
-        await cluster.set_up(first.controller)
+        first = cluster._controller()
+        await cluster._set_up(first.controller)
         for gid in (2, 3):
             await cluster.start_group(gid).wait_leader()
         client = cluster.client()
@@ -53,7 +53,7 @@ def test_a_shard_is_not_installed_in_a_group_that_has_one_of_the_addresses() -> 
         assert store.scope.cancelled_caught
         assert await serving(cluster, 2) == []
         cluster.group(2).crash(0)
-        second = cluster.controller().controller
+        second = cluster._controller().controller
         await second.init_controller()
         cluster.group(2).start(0)
         owners = (await second.current())[0].shards

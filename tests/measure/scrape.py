@@ -57,7 +57,7 @@ async def measure(folder: Path, shards: int) -> None:
     ):
         await cluster.stop(PEER)
         (port,) = free_ports(1)
-        spec = replace(cluster.settings(PEER).spec(), metrics=("127.0.0.1", port))
+        spec = replace(cluster._local.settings(PEER).spec(), metrics=("127.0.0.1", port))
         nursery.start_soon(partial(run_peer, spec, on_event=lambda event: None, stop=stop))
         async with cluster.client() as kv:
             await kv.put_many({f"key {number}": b"value" for number in range(1000)})

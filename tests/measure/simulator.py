@@ -20,11 +20,11 @@ VIRTUAL_S = 100.0
 async def _live(world: SimWorld, puts_per_s: float, watched: bool) -> float:
     """Virtual seconds per CPU second of a group that gets so many puts."""
     if watched:
-        world.watch = Watch()
+        world._watch = Watch()
     group = SimGroup(world, 0, 3, KvMachine)
     group.start()
     await group.wait_leader(5.0)
-    client = make_group_client(world.net.rpc(world.host("client")), group.addresses, rng=world.rng("client"))
+    client = make_group_client(world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"))
     began, cpu_s, number = world.now(), process_time(), 0
     while world.now() - began < VIRTUAL_S:
         if puts_per_s == 0:

@@ -227,7 +227,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.lock",
-                "                    when=[txn.check(self.key, version=0)],",
+                "                    when=[txn.check(self._key, version=0)],",
                 "                    when=[],",
             ),
         ),

@@ -79,7 +79,7 @@ def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() 
         group = SimGroup(world, 0, 3, KvMachine, limits=NodeLimits(log_bytes=2000, flush_idle_s=0.1), compare=True)
         group.start()
         leader = await group.wait_leader()
-        kv = make_group_client(world.net.rpc(world.host("client")), group.addresses, rng=world.rng("client"))
+        kv = make_group_client(world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"))
         for number in range(40):
             await kv.put(f"k{number % 7}", b"x" * 50)
         await trio.sleep(1.0)
@@ -94,7 +94,7 @@ def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() 
         for number in range(EVERY):
             await kv.put(f"k{number % 7}", b"y")
         await trio.sleep(1.0)
-        assert odd in group.damaged and odd not in group.peers
+        assert odd in group._damaged and odd not in group.peers
         assert group.peers[leader].node.comparison.diverged.keys() == {odd}
         group.start(odd)
         await trio.sleep(1.0)

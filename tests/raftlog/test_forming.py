@@ -19,7 +19,7 @@ from shardkv.tools.sim.world import SimWorld, simulate
 
 def client_of(world: SimWorld, group: SimGroup, name: str = "client") -> Client:
     """A client of the group."""
-    return make_group_client(world.net.rpc(world.host(name)), group.addresses, rng=world.rng(name))
+    return make_group_client(world.net.rpc(world._host(name)), group._addresses, rng=world.rng(name))
 
 
 def modes(group: SimGroup) -> dict[int, Mode]:
@@ -68,13 +68,13 @@ def test_an_emptied_disk_is_no_new_peer(forming: bool) -> None:
         await client.put("k", b"acknowledged")
         group.crash(leader, emptied)
         group.start(away)
-        group.start_new(emptied)
+        group._start_new(emptied)
         with pytest.raises(Unavailable):
             await client.get("k", deadline_s=10.0)
-        assert [(peer, type(error)) for peer, error in group.died] == [(emptied, DiskWasLost)]
+        assert [(peer, type(error)) for peer, error in group._died] == [(emptied, DiskWasLost)]
         group.start(emptied)  # it is refused at each start
         await trio.sleep(5)
-        assert [peer for peer, _ in group.died] == [emptied, emptied]
+        assert [peer for peer, _ in group._died] == [emptied, emptied]
         group.start(leader)
         assert await client.get("k") == (b"acknowledged", 1)
 
@@ -90,12 +90,12 @@ def test_two_emptied_disks_wait_for_the_third_member_and_are_refused_by_it() -> 
         group.crash()
         others = [peer for peer in range(3) if peer != leader]
         for peer in others:
-            group.start_new(peer)
+            group._start_new(peer)
         await trio.sleep(60)
-        assert set(modes(group).values()) == {Mode.FORMING} and not group.died
+        assert set(modes(group).values()) == {Mode.FORMING} and not group._died
         group.start(leader)
         await trio.sleep(5)
-        assert sorted(peer for peer, _ in group.died) == others
+        assert sorted(peer for peer, _ in group._died) == others
 
     simulate(body)
 
@@ -114,7 +114,7 @@ def test_a_crash_at_any_commit_while_a_group_forms_does_no_harm(seed: int) -> No
         group.start()
         await group.wait_leader()
         assert await client_of(world, group).put("k", b"v") == 1
-        assert not group.died
+        assert not group._died
 
     simulate(body, seed=seed)
 

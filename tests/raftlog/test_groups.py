@@ -33,7 +33,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 
 
 def client(world: SimWorld, group: SimGroup, name: str = "client") -> Client:
-    return make_group_client(world.net.rpc(world.host(name)), group.addresses, rng=world.rng(name))
+    return make_group_client(world.net.rpc(world._host(name)), group._addresses, rng=world.rng(name))
 
 
 def test_lease_reads_cost_no_request_between_peers() -> None:
@@ -67,7 +67,7 @@ def test_a_lease_read_waits_until_its_caller_has_room_and_a_long_one_takes_its_t
             waits.append(again)
             return len(waits) == 1
 
-        caller = SimRequest(0, [], lambda body: None, world.host("caller"), postpone)
+        caller = SimRequest(0, [], lambda body: None, world._host("caller"), postpone)
         node.when_readable(lambda view: "short", told.append, early=True, caller=caller)
         assert told == [] and len(waits) == 1
         waits[0]()
@@ -203,7 +203,7 @@ def test_programs_are_served_in_turn_however_much_one_of_them_asks() -> None:
         node = group.peers[await group.wait_leader()].node
         await trio.sleep(0.5)
         told: list[str] = []
-        greedy, modest = (SimRequest(0, [], lambda body: None, world.host(name)) for name in ("greedy", "modest"))
+        greedy, modest = (SimRequest(0, [], lambda body: None, world._host(name)) for name in ("greedy", "modest"))
         for _ in range(3 * SLICE):
             node.when_readable(lambda view: "greedy scan", told.append, caller=greedy)
         for _ in range(2):
@@ -225,7 +225,7 @@ def test_what_a_client_asked_for_is_not_read_once_it_is_gone() -> None:
         node = group.peers[await group.wait_leader()].node
         await trio.sleep(0.5)
         read: list[str] = []
-        caller = world.host("caller")
+        caller = world._host("caller")
         request = SimRequest(0, [], lambda body: None, caller)
         for anywhere in (False, True):
             node.when_readable(lambda view: read.append("first"), lambda none: None, anywhere=anywhere, caller=request)
@@ -258,15 +258,15 @@ def test_a_lease_is_over_before_another_leader_can_write() -> None:
         async def read_at_old() -> None:
             while True:
                 floor = acknowledged[0]
-                attempt = await reader.router.group(0, ahead=False).attempt(1, [b"k"], 0.05)
-                reader.router.group(0, ahead=False).guess = server_name(0, old)
+                attempt = await reader._router.group(0, ahead=False).attempt(1, [b"k"], 0.05)
+                reader._router.group(0, ahead=False).guess = server_name(0, old)
                 if attempt.reply is not None and attempt.reply[0] == 0:
                     served[0] += 1
                     if int(attempt.reply[1]) < floor:
                         stale.append(int(attempt.reply[1]))
                 await trio.sleep(0.005)
 
-        reader.router.group(0, ahead=False).guess = server_name(0, old)
+        reader._router.group(0, ahead=False).guess = server_name(0, old)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(read_at_old)
             for value in range(2, 40):
@@ -338,7 +338,7 @@ def test_an_idle_group_elects_another_leader_as_fast_as_a_busy_one(how: str) -> 
         else:
             world.net.isolate(group.names[leader])
         if how != "killed":
-            world.nursery.start_soon(kv.put, "k", b"v")
+            world._nursery.start_soon(kv.put, "k", b"v")
         while not any(group.peers[peer].node.is_leader() for peer in others):
             await trio.sleep(0.01)
         asked_s = 0.0 if how == "killed" else 2 * FIRST_LATE_S
@@ -381,7 +381,7 @@ def test_a_snapshot_goes_on_where_it_was_cut_off() -> None:
                 await trio.sleep(0.01)
         await trio.sleep(3.0)
         first_half = list(chunks)
-        world.net.on_event = world.trace.add
+        world.net.on_event = world._trace.add
         resumed: list[int] = []
 
         def watch_again(kind: str, now: float, source: str, target: str, data: bytes) -> None:
@@ -555,7 +555,7 @@ from tests.scenarios.sharded_lab import KVRAFT_3
 
 async def body(world):
     await raft_peer_down_5d(world, KVRAFT_3)
-    return world.trace.hexdigest(), world.trace.count
+    return world._trace.hexdigest(), world._trace.count
 
 print(simulate(body, seed=9))
 """

@@ -30,22 +30,22 @@ def run(body: Callable[[SimWorld, SimGroup, Client], Awaitable[None]], limits: N
     """A group of three with everything watched."""
 
     async def main(world: SimWorld) -> Watch:
-        world.watch = Watch()
+        world._watch = Watch()
         group = SimGroup(world, 0, 3, KvMachine, limits=limits)
         group.start()
         await group.wait_leader()
         await body(world, group, client(world, group))
-        return world.watch
+        return world._watch
 
     return simulate(main)
 
 
 def client(world: SimWorld, group: SimGroup) -> Client:
-    return make_group_client(world.net.rpc(world.host("client")), group.addresses, rng=world.rng("client"))
+    return make_group_client(world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"))
 
 
 def disk(world: SimWorld, peer: int, kind: str) -> MemoryDisk:
-    return world.disks[server_name(0, peer), kind]
+    return world._disks[server_name(0, peer), kind]
 
 
 async def put_some(kv: Client, count: int = 30) -> None:
@@ -83,7 +83,7 @@ def test_a_lost_entry_is_got_back_before_the_peer_votes_or_counts() -> None:
         disk(world, follower, "log").corrupt("entries", above_applied(world, group, follower))
         group.start(follower)
         state = group.peers[follower].node.core.state
-        assert state.mode is Mode.RECOVERING and not state.electable and group.repaired
+        assert state.mode is Mode.RECOVERING and not state.electable and group._repaired
         await whole(group, follower)
         await put_some(kv)
 
@@ -167,7 +167,7 @@ def test_a_damaged_record_that_a_read_finds_kills_and_heals_the_peer() -> None:
                 value = await kv.get("k1")
             except KvError:
                 continue
-        assert value[0].startswith(b"x" * 50) and leader in group.damaged
+        assert value[0].startswith(b"x" * 50) and leader in group._damaged
         group.start(leader)
         assert group.peers[leader].node.core.state.needs_snapshot
         await whole(group, leader)
@@ -202,7 +202,7 @@ def test_each_kind_of_record_heals(kind: str, table: str, which: bytes | int, li
         group.start(peer)
         await whole(group, peer)
         await put_some(kv, 5)
-        assert not group.died
+        assert not group._died
 
     run(body, limits)
 
@@ -213,7 +213,7 @@ def test_a_whole_environment_that_is_gone_heals_if_it_held_no_promise() -> None:
         await trio.sleep(0.5)
         peer = await group.wait_leader()
         group.crash(peer)
-        del world.disks[server_name(0, peer), "state"]
+        del world._disks[server_name(0, peer), "state"]
         await group.wait_leader()
         group.start(peer)
         await whole(group, peer)
@@ -262,7 +262,7 @@ def test_a_scrub_that_finds_a_damaged_state_has_the_peer_start_over() -> None:
         state.corrupt(table, state.tables[table].keys[0])
         with pytest.raises(EngineFenced):
             Scrub(group.peers[peer].node, None).whole_round()
-        assert peer not in group.peers and peer in group.damaged
+        assert peer not in group.peers and peer in group._damaged
         group.start(peer)
         await whole(group, peer)
 
@@ -278,7 +278,7 @@ def test_the_successor_of_a_lost_disk_is_refilled_and_counts_again(limits: NodeL
         await put_some(kv, 60)
         await trio.sleep(0.5)
         for peer in range(3):  # each in turn, the leader too
-            assert await group.replace(peer)
+            assert await group._replace(peer)
             state = group.peers[peer].node.core.state
             assert state.mode is Mode.RECOVERING and not state.electable
             await whole(group, peer)
@@ -295,10 +295,10 @@ def test_nobody_is_taken_in_without_a_majority_of_the_others() -> None:
         leader = await group.wait_leader()
         lost, other = (p for p in group.peers if p != leader)
         group.crash(other)
-        assert not await group.replace(lost, within_s=5.0)
+        assert not await group._replace(lost, within_s=5.0)
         assert lost not in group.peers
         group.start(other)
-        assert await group.replace(lost)
+        assert await group._replace(lost)
         await whole(group, lost)
 
     run(body)
@@ -316,10 +316,10 @@ def test_an_entry_that_the_lost_disk_had_helped_to_commit_survives() -> None:
         await kv.put("acknowledged", b"by two")
         group.crash(leader)
         group.start(behind)
-        assert not await group.replace(lost, within_s=8.0)
+        assert not await group._replace(lost, within_s=8.0)
         assert not group.leaders()
         group.start(leader)
-        assert await group.replace(lost)
+        assert await group._replace(lost)
         await whole(group, lost)
         assert await kv.get("acknowledged") == (b"by two", 1)
 

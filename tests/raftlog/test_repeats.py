@@ -15,7 +15,7 @@ def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=2, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
-        await cluster.set_up(cluster.controller().controller)
+        await cluster._set_up(cluster._controller().controller)
         kv = cluster.client(own_controller=True)
         found = await kv.put_many({f"k{number}": b"v" for number in range(60)}, deadline_s=60)
         assert list(found.values()) == [1] * 60
@@ -28,7 +28,7 @@ def test_shards_move_though_the_queue_is_longer_than_any_attempt() -> None:
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=16, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
-        await cluster.set_up(cluster.controller().controller)
+        await cluster._set_up(cluster._controller().controller)
 
     simulate(body, disk=DiskConditions(commit_s=(0.3, 0.4)), limit_s=120)
 

@@ -77,7 +77,7 @@ def test_a_snapshot_is_not_resumed_in_a_snapshot_from_which_rows_were_removed_me
         late = (leader + 1) % 3
         behind, names = server_name(1, late), list(group.names.values())
         world.net.isolate(behind, names)
-        client = GroupCaller(world.net.rpc(world.host("client")), 1, group.addresses, rng=world.rng("client"))
+        client = GroupCaller(world.net.rpc(world._host("client")), 1, group._addresses, rng=world.rng("client"))
         for shard in (0, 1):
             await do(client, Install(shard, 1, EMPTY_SUMMARY))
             for key in keys_of(shard, (20, 60)[shard]):
@@ -113,7 +113,7 @@ def test_a_snapshot_is_not_resumed_in_a_snapshot_from_which_rows_were_removed_me
 
 def spare_rows(world: SimWorld, name: str) -> int:
     """How many records the slot that is not live holds on the disk of a peer."""
-    with MemoryEngine(world.disks[name, "state"]).read() as txn:
+    with MemoryEngine(world._disks[name, "state"]).read() as txn:
         spare = 1 - read_slot(txn)
         return sum(len(list(txn.scan(f"{table}@{spare}"))) for table in KvMachine().tables)
 
@@ -128,7 +128,7 @@ def test_what_a_snapshot_replaces_and_what_is_left_of_one_does_not_stay_on_the_d
         leader = await group.wait_leader()
         late = (leader + 1) % 3
         behind, names = server_name(0, late), list(group.names.values())
-        client = GroupCaller(world.net.rpc(world.host("client")), 0, group.addresses, rng=world.rng("client"))
+        client = GroupCaller(world.net.rpc(world._host("client")), 0, group._addresses, rng=world.rng("client"))
         chunks: list[int] = []
         watch_chunks(world, behind, lambda chunk: chunks.append(chunk.number))
 
@@ -226,7 +226,9 @@ class Behind:
         await trio.sleep(1.0)
 
     def client(self, name: str) -> GroupCaller:
-        return GroupCaller(self.world.net.rpc(self.world.host(name)), 0, self.group.addresses, rng=self.world.rng(name))
+        return GroupCaller(
+            self.world.net.rpc(self.world._host(name)), 0, self.group._addresses, rng=self.world.rng(name)
+        )
 
     async def write(self, number: int) -> None:
         client = self.client(f"writer {number}")
@@ -270,7 +272,7 @@ def test_a_follower_that_needs_a_snapshot_catches_up_while_clients_write() -> No
         await trio.sleep(1.0)
         for peer in behind.group.peers.values():
             log = peer.node.core.state.log
-            stored = world.disks[peer.host.name, "log"].tables["entries"].keys
+            stored = world._disks[peer.host.name, "log"].tables["entries"].keys
             assert int.from_bytes(stored[0], "big") == log.base.index + 1 and log.bytes <= 2 * STEADY.log_bytes
 
     simulate(body, seed=3)
@@ -308,7 +310,7 @@ def test_a_peer_that_is_gone_does_not_keep_the_log_for_ever() -> None:
         leader = behind.group.peers[behind.leader]
         await do(behind.client("another"), Put(b"k", b"v"))
         await trio.sleep(0.5)
-        stored = world.disks[leader.host.name, "log"].tables["entries"]
+        stored = world._disks[leader.host.name, "log"].tables["entries"]
         assert int.from_bytes(stored.keys[0], "big") == leader.node.core.state.log.base.index + 1
 
     simulate(body, seed=3)
@@ -394,12 +396,12 @@ def test_what_a_compaction_leaves_on_the_disk_goes_though_a_peer_stays_behind(mo
         leader = await group.wait_leader()
         late = (leader + 1) % 3
         log, link = group.peers[leader].node.core.state, (group.names[leader], group.names[late])
-        client = GroupCaller(world.net.rpc(world.host("client")), 0, group.addresses, rng=world.rng("client"))
+        client = GroupCaller(world.net.rpc(world._host("client")), 0, group._addresses, rng=world.rng("client"))
         for number in range(800):
             far = log.log.last.index - group.peers[late].node.core.state.log.last.index > 150
             world.net.links[link] = NetConditions(delay_s=(0.05, 0.05) if far else (0.4, 0.4))
             await do(client, Put(b"%d" % (number % 7), bytes(20)))
-        stored = world.disks[group.names[leader], "log"].tables["entries"].keys
+        stored = world._disks[group.names[leader], "log"].tables["entries"].keys
         assert "snapshot wanted" not in log.marks and log.first_stored < log.log.base.index
         assert int.from_bytes(stored[0], "big") >= log.first_stored - 50
 
@@ -412,7 +414,7 @@ def test_what_a_compaction_leaves_on_the_disk_goes_though_a_peer_stays_behind(mo
 def small(world: SimWorld, behind: Behind, times: float) -> None:
     """The late follower's disk holds the leader's state so many times."""
     size = behind.group.peers[behind.leader].state.engine.disk.used_bytes
-    world.disks[behind.group.names[behind.late], "state"].capacity_bytes = int(size * times)
+    world._disks[behind.group.names[behind.late], "state"].capacity_bytes = int(size * times)
 
 
 SMALL = replace(STEADY, snapshot_reserve_bytes=1000)
@@ -430,7 +432,7 @@ async def behind_with_a_state(world: SimWorld) -> Behind:
         await do(client, Put(b"%d" % number, b"1" * 40_000))
     await trio.sleep(1.0)
     size = behind.group.peers[behind.leader].state.engine.disk.used_bytes
-    world.disks[behind.group.names[behind.late], "state"].capacity_bytes = int(size * 1.5)
+    world._disks[behind.group.names[behind.late], "state"].capacity_bytes = int(size * 1.5)
     return behind
 
 
@@ -442,7 +444,7 @@ def test_a_peer_that_has_no_room_for_two_states_drops_its_own_first() -> None:
         behind.group.start(behind.late)
         await behind.caught_up(5.0)
         assert behind.marks(behind.late)["state dropped for a snapshot"] == 1
-        assert not behind.group.died
+        assert not behind.group._died
 
     simulate(body, seed=3)
 
@@ -461,7 +463,7 @@ def test_who_has_the_end_of_the_log_and_no_state_leads_until_another_one_has_it(
             await do(client, Put(b"%d" % number, bytes(40_000)))
         await trio.sleep(1.0)
         group.crash(empty)
-        group.damaged.add(empty)
+        group._damaged.add(empty)
         group.start(empty)
         state, log = group.peers[empty].node.core.state, group.peers[leader].node.core.state.log
         while state.leader is None or state.log.last != log.last:
@@ -527,11 +529,11 @@ def test_a_peer_keeps_its_state_while_no_majority_of_the_others_has_one() -> Non
         await trio.sleep(1.0)
         group.start(behind.late)
         await trio.sleep(3.0)
-        assert not group.died and "state dropped for a snapshot" not in behind.marks(behind.late)
+        assert not group._died and "state dropped for a snapshot" not in behind.marks(behind.late)
         assert behind.behind() >= 40 and group.leaders() == [behind.leader]
         world.net.rejoin(group.names[third])
         await behind.caught_up(15.0)
-        assert not group.died
+        assert not group._died
 
     simulate(body, seed=3)
 
@@ -539,11 +541,11 @@ def test_a_peer_keeps_its_state_while_no_majority_of_the_others_has_one() -> Non
 def test_a_peer_that_has_no_room_for_any_state_waits_until_it_has() -> None:
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)
-        disk = world.disks[behind.group.names[behind.late], "state"]
+        disk = world._disks[behind.group.names[behind.late], "state"]
         disk.capacity_bytes, enough = disk.used_bytes // 2, disk.capacity_bytes
         behind.group.start(behind.late)
         await trio.sleep(3.0)
-        assert not behind.group.died and behind.behind() >= 40
+        assert not behind.group._died and behind.behind() >= 40
         disk.capacity_bytes = enough
         await behind.caught_up(15.0)
 
@@ -583,7 +585,7 @@ def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
         for number in range(40):
             await do(client, Put(b"%d" % number, b"2" * 40_000))
         await trio.sleep(1.0)
-        disk = world.disks[group.names[third], "state"]
+        disk = world._disks[group.names[third], "state"]
         disk.capacity_bytes, enough = disk.used_bytes // 2, disk.capacity_bytes  # it answers, and stays behind
         group.start(third)
         await trio.sleep(0.5)
@@ -592,7 +594,7 @@ def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
         old = HeartbeatReply(node.core.state.term, 0, needs_snapshot=True)
         node.transport.send([Envelope(behind.late, behind.leader, old)])
         with trio.move_on_after(0.5):
-            await world.until(lambda: node.core.state.needs_snapshot, 0.001)
+            await world._until(lambda: node.core.state.needs_snapshot, 0.001)
         group.crash(behind.leader)
         disk.capacity_bytes = enough
         assert (await client.call(Method.GET, [b"0"], deadline_s=10.0))[1] == b"2" * 40_000
@@ -627,7 +629,7 @@ def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)
         name, filled = behind.group.names[behind.late], trio.Event()
-        disk = world.disks[name, "state"]
+        disk = world._disks[name, "state"]
 
         def fill(chunk: SnapshotChunk) -> None:
             if chunk.number == 2 and not filled.is_set():

@@ -84,7 +84,7 @@ async def majority_down_and_back_5d(world: SimWorld, kind: StoreKind) -> int:
     done = trio.Event()
 
     async def join() -> None:
-        await controller.join({2: lab.cluster.servers(2)})
+        await controller.join({2: lab.cluster._servers(2)})
         done.set()
 
     async with trio.open_nursery() as nursery:
@@ -105,12 +105,12 @@ async def partitioned_leader_5d(world: SimWorld, kind: StoreKind) -> int:
     lab = Lab5(world, kind)
     _, client = await lab.set_up()
     await lab.spread_puts(client)
-    old: SimController = lab.cluster.controller()
+    old: SimController = lab.cluster._controller()
     lab.cluster.group(2)  # its peers are down: the change cannot end
     returned = trio.Event()
 
     async def change() -> None:
-        await old.controller.join({2: lab.cluster.servers(2)})
+        await old.controller.join({2: lab.cluster._servers(2)})
         returned.set()
 
     async with trio.open_nursery() as nursery:
@@ -123,7 +123,7 @@ async def partitioned_leader_5d(world: SimWorld, kind: StoreKind) -> int:
             world.net.isolate(name, outside)
         await trio.sleep(1.0)
         lab.cluster.start_group(2)
-        successor = lab.cluster.controller().controller
+        successor = lab.cluster._controller().controller
         await ends_within(successor.init_controller, 10.0, "the successor's init_controller")
         config, _ = await successor.current()
         require(2 in config.groups, f"the successor did not finish the join: {config}")
@@ -145,9 +145,9 @@ async def all_killed_in_a_move_5d(world: SimWorld, kind: StoreKind) -> int:
     store = lab.cluster.store
     hits = 0
     for moment in range(8):
-        mover = lab.cluster.controller()
+        mover = lab.cluster._controller()
         joined = 2 in (await controller.current())[0].groups
-        change = mover.controller.leave([2]) if joined else mover.controller.join({2: lab.cluster.servers(2)})
+        change = mover.controller.leave([2]) if joined else mover.controller.join({2: lab.cluster._servers(2)})
 
         async def run(change: Awaitable[int] = change) -> None:
             await change
@@ -161,7 +161,7 @@ async def all_killed_in_a_move_5d(world: SimWorld, kind: StoreKind) -> int:
         store.start()
         routing = await controller.query()
         hits += routing.next is not None
-        await ends_within(lab.cluster.controller().controller.init_controller, 20.0, "the new controller's start")
+        await ends_within(lab.cluster._controller().controller.init_controller, 20.0, "the new controller's start")
         await lab.check_gets(client)
     require(hits > 0, "no kill hit a move: the moments are wrong")
     return lab.ops

@@ -120,7 +120,7 @@ async def challenge_2_partial(world: SimWorld, kind: StoreKind) -> int:
     change cannot end. Once group 1 is back, it does and nothing is lost."""
     lab = Lab5(world, kind)
     controller, client = await lab.set_up()
-    await controller.join({gid: lab.cluster.start_group(gid).addresses for gid in (2, 3)})
+    await controller.join({gid: lab.cluster.start_group(gid)._addresses for gid in (2, 3)})
     await trio.sleep(1.0)
     await lab.spread_puts(client)
     config = (await controller.query()).current
@@ -175,7 +175,7 @@ async def minimal_transfer(world: SimWorld, kind: StoreKind) -> int:
     for what, gids in changes:
         old = (await controller.query()).current
         if what == "join":
-            await controller.join({gid: lab.cluster.start_group(gid).addresses for gid in gids})
+            await controller.join({gid: lab.cluster.start_group(gid)._addresses for gid in gids})
         else:
             await controller.leave(gids)
         new = (await controller.query()).current

@@ -59,7 +59,7 @@ class KvLab(Lab):
         """A new client, which reaches all servers, or only these."""
         self._clients += 1
         name = f"client-{self._clients}"
-        host = self.world.host(name)
+        host = self.world._host(name)
         reached = sorted(self.group.names) if servers is None else servers
         for peer, server in self.group.names.items():
             if peer not in reached:

@@ -50,16 +50,16 @@ class SrvLab(Lab):
         """A new one, on a host of its own."""
         self._clients += 1
         name = f"client-{self._clients}"
-        rpc = self.world.net.rpc(self.world.host(name))
+        rpc = self.world.net.rpc(self.world._host(name))
         sessions = {"sessions": self.sessions, "resend": not self.sessions}
-        client = make_group_client(rpc, self.server.addresses, rng=self.world.rng(name), **sessions)
+        client = make_group_client(rpc, self.server._addresses, rng=self.world.rng(name), **sessions)
         return LabClient(self, name, client, sessions=self.sessions)
 
     def server_bytes(self) -> int:
         """What the server keeps: the rows of its tables, encoded, and the Python objects that can be reached from it and
         from the handler of its calls."""
         name = self.server.names[0]
-        disk, _ = self.world.disk(name, "state", ())
+        disk, _ = self.world._disk(name, "state", ())
         return disk.used_bytes + _held_bytes(self.server.server, self.world.net.hosts[name].requests)
 
 

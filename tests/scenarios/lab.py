@@ -103,9 +103,9 @@ def _wrong(world: SimWorld, servers: SimGroup | SimKvServer) -> Iterable[str]:
         if not world.net.hosts[name].alive:
             yield f"{name} is dead at the end"
         return
-    for peer, error in servers.died:
+    for peer, error in servers._died:
         yield f"{servers.names[peer]} died of its own error: {type(error).__name__}: {error}"
-    for peer, text in servers.repaired:
+    for peer, text in servers._repaired:
         yield f"{servers.names[peer]} had to repair its disk, which nobody damaged: {text}"
 
 

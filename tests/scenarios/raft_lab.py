@@ -62,7 +62,7 @@ def applied_count(txn: ReadTxn) -> int:
 
 def log_bytes_of(world: SimWorld, name: str) -> int:
     """The Raft state of a peer on its disk: encoded log records and the hard state."""
-    disk, _ = world.disk(name, "log", ())
+    disk, _ = world._disk(name, "log", ())
     entries = disk.tables["entries"].records
     return len(disk.tables["meta"].records[b"hard"]) + sum(len(k) + len(r) for k, r in entries.items())
 

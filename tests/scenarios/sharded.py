@@ -40,7 +40,7 @@ class OldController:
 
     def __init__(self, lab: Lab5) -> None:
         self.lab = lab
-        self.sim: SimController = lab.cluster.controller()
+        self.sim: SimController = lab.cluster._controller()
         self.gid = 0
         self.joining = False
         self.superseded = False
@@ -78,14 +78,14 @@ async def partition_controller(lab: Lab5, client: Client, nursery: trio.Nursery,
     """The labs' partitionCtrler: group 1 goes down under a controller that moves shards, which is cut off then; a new one
     finishes its change once group 1 is back; with `reconnect` the old one comes back and returns. Whether it was cut off
     in a change: if not, that change ended at the very moment of the cut."""
-    start = (await lab.cluster.controller().controller.query()).current
+    start = (await lab.cluster._controller().controller.query()).current
     old = OldController(lab)
     nursery.start_soon(old.run)
     await trio.sleep(1.0 + 0.4 * lab.world.rng("partition", start.num).random())
     group = lab.cluster.group(1)
     group.crash()
     await trio.sleep(1.0)
-    successor = lab.cluster.controller().controller
+    successor = lab.cluster._controller().controller
     await ends_within(lambda: _next_posted(successor), STUCK_S, "the way of a controller into a change without group 1")
     old.cut_off()
     gid, joining = old.gid, old.joining
@@ -181,7 +181,7 @@ async def partition_controller_join_5c(world: SimWorld, kind: StoreKind) -> int:
     lab = Lab5(world, kind)
     _, client = await lab.set_up()
     await lab.spread_puts(client)
-    old = lab.cluster.controller()
+    old = lab.cluster._controller()
     gid = lab.new_gid()
     lab.cluster.group(gid)  # its peers are down: the change cannot end
     returned = trio.Event()
@@ -193,10 +193,10 @@ async def partition_controller_join_5c(world: SimWorld, kind: StoreKind) -> int:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(join)
         await trio.sleep(1.0)
-        world.net.isolate(old.host.name, [*sorted(world.net.hosts), *lab.cluster.servers(gid)])
+        world.net.isolate(old.host.name, [*sorted(world.net.hosts), *lab.cluster._servers(gid)])
         await trio.sleep(1.0)
         lab.cluster.start_group(gid)
-        successor = lab.cluster.controller().controller
+        successor = lab.cluster._controller().controller
         await successor.init_controller()
         config = (await successor.query()).current
         require(config.is_member(gid), f"the successor did not finish the join: {config}")
@@ -227,7 +227,7 @@ class Contest:
         or leave lost is left running."""
         lab = self.lab
         while lab.world.now() < until:
-            controller: Controller = lab.cluster.controller().controller
+            controller: Controller = lab.cluster._controller().controller
             await controller.init_controller()
             group = lab.cluster.start_group(gid)
             if gid not in (await controller.query()).current.groups:
@@ -381,9 +381,9 @@ async def _waits_then_ends(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run)
-        await stays_open(patience_s, done, f"{what}, with group {dead.gid} dead,")
+        await stays_open(patience_s, done, f"{what}, with group {dead._gid} dead,")
         dead.start()
-        await ends_within(done.wait, 2.0, f"{what}, once group {dead.gid} was back,")
+        await ends_within(done.wait, 2.0, f"{what}, once group {dead._gid} was back,")
 
 
 async def _many_join_leave(world: SimWorld, kind: StoreKind, *, unreliable: bool) -> int:
@@ -458,7 +458,7 @@ async def progress_join_5a(world: SimWorld, kind: StoreKind) -> int:
     for gid in (2, 3, 4, 5):
         await lab.join(controller, gid)
     before, _ = await controller.current()
-    after = before.join({7: lab.cluster.servers(7)})
+    after = before.join({7: lab.cluster._servers(7)})
     giving = {before.shards[s] for s in range(12) if before.shards[s] != after.shards[s]}
     staying = [s for s in range(12) if before.shards[s] == after.shards[s] and before.shards[s] in giving]
     keys = [key for key in lab.values if shard_of(key.encode(), 12) in staying]
@@ -469,7 +469,7 @@ async def progress_join_5a(world: SimWorld, kind: StoreKind) -> int:
     async def change() -> None:
         nonlocal changes
         while True:
-            await controller.join({7: lab.cluster.servers(7)})
+            await controller.join({7: lab.cluster._servers(7)})
             await controller.leave([7])
             changes += 2
 

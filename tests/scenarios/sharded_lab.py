@@ -81,14 +81,14 @@ class Lab5(Lab):
 
     def servers(self) -> list[SimGroup | SimKvServer]:
         """See `Lab`."""
-        return [self.cluster.store, *self.cluster.groups.values()]
+        return [self.cluster.store, *self.cluster._groups.values()]
 
     async def set_up(self) -> tuple[Controller, Client]:
         """The first configuration: group 1 owns all."""
-        controller = self.cluster.controller().controller
+        controller = self.cluster._controller().controller
         self.cluster.store.start()
         self.cluster.start_group(1)
-        await controller.init_config({1: self.cluster.servers(1)})
+        await controller.init_config({1: self.cluster._servers(1)})
         config, _ = await controller.current()
         require(config.num == 1 and config.shards[0] == 1, f"the first configuration is {config}")
         if self.kind.down:
@@ -136,7 +136,7 @@ class Lab5(Lab):
 
         async def one(key: str) -> None:
             found = await self.cluster.client().get(key)
-            require(found == (self.values[key], 1), f"{key} is {found} while group {group.gid} is down")
+            require(found == (self.values[key], 1), f"{key} is {found} while group {group._gid} is down")
             done.append(key)
 
         async with trio.open_nursery() as nursery:
@@ -147,7 +147,7 @@ class Lab5(Lab):
                 count = len(done)
                 await trio.sleep(2.0)
             nursery.cancel_scope.cancel()
-        require(len(done) < KEYS, f"all {KEYS} keys are served although group {group.gid} is down")
+        require(len(done) < KEYS, f"all {KEYS} keys are served although group {group._gid} is down")
         group.start()
 
     # --- groups --------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class Lab5(Lab):
         """Start the group and have it join at once; it must be a member afterwards, in the next configuration."""
         before, _ = await controller.current()
         group = self.cluster.start_group(gid)
-        await controller.join({gid: group.addresses})
+        await controller.join({gid: group._addresses})
         config, _ = await controller.current()
         require(config.num == before.num + 1, f"a join led from {before.num} to {config.num}")
         require(config.is_member(gid), f"group {gid} is no member after its join: {config}")
@@ -173,7 +173,7 @@ class Lab5(Lab):
 
     async def post_join(self, controller: Controller, gid: int) -> bool:
         """The labs' way, for controllers that compete: query, balance, ChangeConfigTo. Whether this one made the change."""
-        servers = self.cluster.servers(gid)
+        servers = self.cluster._servers(gid)
         await controller.report(gid, dict(zip(servers, servers, strict=True)))
         return await _post(controller, lambda config: config.join({gid: servers}))
 

@@ -53,7 +53,7 @@ async def one_repairs(world: SimWorld) -> None:
     lab = RaftLab(world, 3)
     await lab.one(b"1", 3)
     lab.crash(1)
-    disk, _ = world.disk("server-0-1", "log", ())
+    disk, _ = world._disk("server-0-1", "log", ())
     disk.corrupt("meta", b"hard")
     lab.restart(1)
     await lab.one(b"2", 3)

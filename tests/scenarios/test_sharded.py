@@ -45,7 +45,7 @@ def play(scenario: Scenario, kind: StoreKind, seed: int = SEED) -> tuple[int, st
 
     async def body(world: SimWorld) -> tuple[int, str]:
         ops = await scenario(world, kind)
-        return ops, world.trace.hexdigest()
+        return ops, world._trace.hexdigest()
 
     return play_in_world(body, seed)
 

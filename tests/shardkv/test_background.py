@@ -175,7 +175,7 @@ def test_a_cancelled_step_of_a_scan_loses_no_row(cluster: Cluster) -> None:
         names = [b"%02d" % number for number in range(12)]
         await kv.put_many(dict.fromkeys(names, b""))
         scan = kv.scan()
-        scan.page_rows = 5
+        scan._page_rows = 5
         found = []
         for _ in names:
             if len(found) % 5 == 0:

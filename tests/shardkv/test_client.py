@@ -25,10 +25,10 @@ def play(body: Callable[[SimCluster, Client], Awaitable[None]]) -> None:
 
     async def whole(world: SimWorld) -> None:
         cluster = SimCluster(world)
-        controller = cluster.controller().controller
-        await cluster.set_up(controller)
+        controller = cluster._controller().controller
+        await cluster._set_up(controller)
         cluster.start_group(2)
-        await controller.join({2: cluster.servers(2)})
+        await controller.join({2: cluster._servers(2)})
         await body(cluster, cluster.client(deadline_s=10.0))
 
     simulate(whole)
@@ -107,7 +107,7 @@ def test_a_call_ends_at_its_deadline_whatever_it_waits_for() -> None:
 
     async def body(cluster: SimCluster, kv: Client) -> None:
         await kv.put("k", b"v")
-        owner = (await kv.router.config()).shards[shard_of(b"k", 12)]
+        owner = (await kv._router.config()).shards[shard_of(b"k", 12)]
         cluster.group(owner).crash()
         assert await seconds_of(lambda: kv.get("k"), Unavailable) == pytest.approx(10.0, abs=0.01)
         assert await seconds_of(lambda: kv.put("k", b"w", deadline_s=2.0), KvError) == pytest.approx(2.0, abs=0.01)
@@ -167,7 +167,7 @@ def test_many_keys_give_a_result_or_an_error_per_key() -> None:
         assert await kv.get_many([]) == {} and await kv.put_many({}) == {}
         cluster.group(1).crash()
         mixed = await kv.get_many(values, deadline_s=2.0)
-        shards = (await kv.router.config()).shards
+        shards = (await kv._router.config()).shards
         for key, result in mixed.items():
             dead = shards[shard_of(str(key).encode(), 12)] == 1
             assert isinstance(result, Unavailable) if dead else result == (values[key], 1)
@@ -285,8 +285,8 @@ def test_a_silent_group_does_not_hold_up_large_values_for_others() -> None:
         large = bytes(1_000_000)
         of: dict[int, dict[str | bytes, bytes]] = {1: {}, 2: {}}
         for number in range(40):
-            of[kv.router.owner(b"%d" % number)][b"%d" % number] = large
-        cluster.groups[2].crash(*cluster.groups[2].names)
+            of[kv._router.owner(b"%d" % number)][b"%d" % number] = large
+        cluster._groups[2].crash(*cluster._groups[2].names)
         began = trio.current_time()
 
         async def silent() -> None:

@@ -67,7 +67,7 @@ def test_one_wrong_clock_expires_nothing_and_stops_nothing(wrong: int, wrong_s: 
     """Whoever leads, and also if the peer with the wrong clock does."""
 
     async def body(world: SimWorld) -> None:
-        world.wall_offsets_s[SimCluster(world).group(1).addresses[wrong]] = wrong_s
+        world.wall_offsets_s[SimCluster(world).group(1)._addresses[wrong]] = wrong_s
         cluster = await start_cluster(world, groups=1)
         kv, group = cluster.client(), cluster.group(1)
         await kv.put("k", b"v", ttl=100)
@@ -89,7 +89,7 @@ def test_one_wrong_clock_expires_nothing_and_stops_nothing(wrong: int, wrong_s: 
 
 def test_a_key_keeps_its_time_when_its_shard_moves() -> None:
     async def body(world: SimWorld) -> None:
-        for name in SimCluster(world).group(2).addresses:
+        for name in SimCluster(world).group(2)._addresses:
             world.wall_offsets_s[name] = -3.0
         cluster = await start_cluster(world, groups=1, shards=1)
         kv = cluster.client()
@@ -97,7 +97,7 @@ def test_a_key_keeps_its_time_when_its_shard_moves() -> None:
         cluster.start_group(2)
         await cluster.group(2).wait_leader()
         ctrl = cluster.controller_client()
-        await ctrl.join({2: cluster.servers(2)})
+        await ctrl.join({2: cluster._servers(2)})
         await ctrl.leave([1])
         assert (await kv.get("k")).value == b"v"
         left = await kv.ttl("k")

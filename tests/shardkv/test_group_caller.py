@@ -31,7 +31,7 @@ async def made(world: SimWorld, *, sessions: bool = True) -> tuple[SimGroup, Cli
     group.start()
     await group.wait_leader()
     client = make_group_client(
-        world.net.rpc(world.host("client")), group.addresses, rng=world.rng("client"), sessions=sessions
+        world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"), sessions=sessions
     )
     await client.put("k", b"0")
     return group, client
@@ -118,10 +118,10 @@ def test_the_leader_is_asked_again_even_if_no_follower_names_it() -> None:
 
         taken: list[Request] = []
         followers = [f"follower-{number}" for number in range(6)]
-        world.host("leader").serve(1, answer_the_fourth)
+        world._host("leader").serve(1, answer_the_fourth)
         for name in followers:
-            world.host(name).serve(1, lambda requests: None)
-        caller = GroupCaller(world.net.rpc(world.host("client")), 1, ["leader", *followers], rng=world.rng("c"))
+            world._host(name).serve(1, lambda requests: None)
+        caller = GroupCaller(world.net.rpc(world._host("client")), 1, ["leader", *followers], rng=world.rng("c"))
         assert await caller.call(1, [], deadline_s=0.5) == [Code.OK]
 
     simulate(body)
@@ -137,7 +137,7 @@ def test_a_try_at_a_group_that_is_gone_ends_once_each_server_was_asked() -> None
         group.crash()
         for _ in range(10):
             began = world.now()
-            attempt = await client.router.group(0, ahead=False).attempt(Method.GET, [b"k"], repeatable=True)
+            attempt = await client._router.group(0, ahead=False).attempt(Method.GET, [b"k"], repeatable=True)
             assert attempt.reply is None and not attempt.timed_out
             assert world.now() - began < 0.4, "nobody is there: that is known after 0.1 s at each"
 
@@ -151,8 +151,8 @@ def test_a_silent_group_is_not_asked_more_and_more() -> None:
         def silent(requests: Sequence[Request]) -> None:
             taken.extend(requests)
 
-        world.host("mute").serve(1, silent)
-        client = GroupCaller(world.net.rpc(world.host("client")), 1, ["mute"], rng=world.rng("c"))
+        world._host("mute").serve(1, silent)
+        client = GroupCaller(world.net.rpc(world._host("client")), 1, ["mute"], rng=world.rng("c"))
         async with trio.open_nursery() as nursery:
             for _ in range(100):
                 nursery.start_soon(_unavailable, client)
@@ -162,7 +162,7 @@ def test_a_silent_group_is_not_asked_more_and_more() -> None:
             await client.call(1, [], deadline_s=2.9)
         assert len(taken) == 3, "after a time-out, one request may be repeated: only its frame may have been lost"
         taken.clear()
-        nobody = GroupCaller(world.net.rpc(world.host("other")), 1, ["mute"], rng=world.rng("o"))
+        nobody = GroupCaller(world.net.rpc(world._host("other")), 1, ["mute"], rng=world.rng("o"))
         taken_before = len(taken)
         with trio.move_on_after(0.9):
             await nobody.call(1, [bytes(100_000)], deadline_s=None)
@@ -175,8 +175,8 @@ def test_a_client_that_dies_with_a_late_request_does_nothing_more() -> None:
     """Found by simulation, seed 3: it looked again and again whether its time was over, and no time passed."""
 
     async def body(world: SimWorld) -> None:
-        host = world.host("client")
-        world.host("mute").serve(1, lambda requests: None)
+        host = world._host("client")
+        world._host("mute").serve(1, lambda requests: None)
         client = GroupCaller(world.net.rpc(host), 1, ["mute"], rng=world.rng("c"))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_unavailable, client)
@@ -204,8 +204,8 @@ def test_an_answer_while_another_request_is_out_leaves_open_what_that_one_did() 
                     request.reply([Code.NO_SPACE])
 
         taken: list[Request] = []
-        world.host("server").serve(0, refuse_the_second)
-        client = make_group_client(world.net.rpc(world.host("client")), ["server"], rng=world.rng("client"))
+        world._host("server").serve(0, refuse_the_second)
+        client = make_group_client(world.net.rpc(world._host("client")), ["server"], rng=world.rng("client"))
         with pytest.raises(Maybe, match="an earlier attempt"):
             await client.put("k", b"v")
         assert len(taken) == 2
@@ -249,9 +249,9 @@ def test_an_answer_after_a_lost_reply_keeps_its_meaning() -> None:
                 taken[-1].reply([Code.NOT_A_NUMBER, "no number", 1])
 
         taken: list[Request] = []
-        world.host("leader").serve(0, answer_the_second)
+        world._host("leader").serve(0, answer_the_second)
         with pytest.raises(NotANumber):
-            await make_group_client(world.net.rpc(world.host("client")), ["leader"], world.rng("c")).add("key")
+            await make_group_client(world.net.rpc(world._host("client")), ["leader"], world.rng("c")).add("key")
 
     simulate(body)
 

@@ -18,7 +18,7 @@ def served(world: SimWorld) -> tuple[KvServer, SimWriter]:
     engine = MemoryEngine(MemoryDisk(("meta", *machine.tables)))
     conditions = DiskConditions(commit_s=(1.0, 1.0))
     writer = SimWriter(engine, world.net.later, world.rng("disk"), lambda error: None, conditions)
-    return KvServer(machine, writer, lambda: world.wall_ms("")), writer
+    return KvServer(machine, writer, lambda: world._wall_ms("")), writer
 
 
 def put(number: int, size: int) -> Operation:
@@ -69,7 +69,7 @@ def test_time_goes_on_if_the_clock_was_set_back_while_the_server_was_down() -> N
         brief = Transact((), (SetStep(b"k", b"v", ttl_ms=5000),))
         server.submit(plain(encode_command(brief)), outcomes.append)
         await writer.drain()
-        again = KvServer(server.machine, writer, lambda: world.wall_ms("") - 3_600_000)
+        again = KvServer(server.machine, writer, lambda: world._wall_ms("") - 3_600_000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(again.follow_alarms)
             await trio.sleep(8)

@@ -65,7 +65,7 @@ def test_a_lock_renews_itself_and_is_free_after_its_time_if_the_holder_dies() ->
 def test_a_holder_that_is_cut_off_knows_it_before_anybody_else_gets_the_lock() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)
-        host = cluster.client_host()
+        host = cluster._client_host()
         lost_at = float("inf")
 
         async def cut_off() -> None:

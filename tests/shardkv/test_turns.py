@@ -140,7 +140,7 @@ def test_in_a_turn_at_once_no_time_passes() -> None:
         node: Any = peer.node
         await trio.sleep(0.3)
         peer.host.pause()
-        await trio.sleep(3 * group.config.election_max_s)
+        await trio.sleep(3 * group._config.election_max_s)
         node.at_once(node.deliver)([])
         assert node.core.state.role_name is Role.FOLLOWER and node.leader() == leader
         assert node.clock() >= node.core.deadline(), "its own turn is due, and takes what came first"
@@ -156,8 +156,8 @@ def test_a_follower_acknowledges_new_entries_before_it_applies_older_ones() -> N
     """The news of a commit comes with the next entries: it is those that the leader waits for."""
 
     async def body(world: SimWorld) -> None:
-        world.disk_conditions = DiskConditions(at_once=True)
-        world.turns_at_once = True
+        world._disk_conditions = DiskConditions(at_once=True)
+        world._turns_at_once = True
         group = SimGroup(world, 0, 3, KvMachine)
         group.start()
         leader = group.peers[await group.wait_leader()]
@@ -182,7 +182,7 @@ def test_a_follower_acknowledges_new_entries_before_it_applies_older_ones() -> N
 @pytest.mark.parametrize("at_once", [False, True])
 def test_the_nodes_of_a_world_take_their_turns_with_a_delivery_or_after_it(at_once: bool) -> None:
     async def body(world: SimWorld) -> None:
-        world.turns_at_once = at_once
+        world._turns_at_once = at_once
         group = SimGroup(world, 0, 3, KvMachine)
         group.start()
         leader = group.peers[await group.wait_leader()]
@@ -203,8 +203,8 @@ def test_a_leader_answers_what_is_committed_before_it_saves_what_is_new() -> Non
     """An acknowledgement and a new operation come in one turn: whoever waits for the old one does not wait for a disk."""
 
     async def body(world: SimWorld) -> None:
-        world.disk_conditions = DiskConditions(at_once=True)
-        world.turns_at_once = True
+        world._disk_conditions = DiskConditions(at_once=True)
+        world._turns_at_once = True
         group = SimGroup(world, 0, 3, KvMachine)
         group.start()
         node: Any = group.peers[await group.wait_leader()].node

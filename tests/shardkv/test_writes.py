@@ -23,7 +23,7 @@ async def made(world: SimWorld, *, sessions: bool = True) -> tuple[SimGroup, Cli
     group.start()
     await group.wait_leader()
     client = make_group_client(
-        world.net.rpc(world.host("client")), group.addresses, rng=world.rng("client"), sessions=sessions
+        world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"), sessions=sessions
     )
     await client.put("k", b"first")
     return group, client
@@ -87,7 +87,7 @@ def test_a_write_by_version_that_is_sent_again_may_come_after_a_delete(resend: b
     async def body(world: SimWorld) -> None:
         group, other = await made(world)
         client = make_group_client(
-            world.net.rpc(world.host("plain")), group.addresses, rng=world.rng("p"), sessions=False, resend=resend
+            world.net.rpc(world._host("plain")), group._addresses, rng=world.rng("p"), sessions=False, resend=resend
         )
         world.net.links[group.names[await group.wait_leader()], "plain"] = NetConditions(reply_loss=1.0)
         async with trio.open_nursery() as nursery:
@@ -137,8 +137,8 @@ def test_a_write_whose_reply_is_of_another_format_may_have_happened() -> None:
             for request in requests:
                 request.reply([99, "a code of times to come"])
 
-        world.host("later").serve(0, answer)
-        client = make_group_client(world.net.rpc(world.host("client")), ["later"], rng=world.rng("client"))
+        world._host("later").serve(0, answer)
+        client = make_group_client(world.net.rpc(world._host("client")), ["later"], rng=world.rng("client"))
         with pytest.raises(Maybe, match="another format"):
             await client.put("k", b"v")
 
@@ -152,8 +152,8 @@ def test_writes_that_find_the_log_full_wait_there_and_are_sent_once() -> None:
         group = SimGroup(world, 0, 3, KvMachine, config=RaftConfig(uncommitted_bytes_max=1000))
         group.start()
         await group.wait_leader()
-        rpc = world.net.rpc(world.host("client"))
-        clients = [make_group_client(rpc, group.addresses, rng=world.rng("client", i)) for i in range(100)]
+        rpc = world.net.rpc(world._host("client"))
+        clients = [make_group_client(rpc, group._addresses, rng=world.rng("client", i)) for i in range(100)]
         for client in clients:
             await client.put("k", b"first")  # now it knows who leads
         before = rpc.requests_sent

@@ -336,7 +336,7 @@ async def test_too_large_a_value_is_refused_at_every_edge(tmp_path: Path) -> Non
         await kv.put("k", b"x" * (1 << 20))
         with pytest.raises(shardkv.NoKey):
             await kv.get("other")
-        assert len((await kv.router.config()).shards) == NSHARDS
+        assert len((await kv._router.config()).shards) == NSHARDS
 
 
 def test_a_python_that_was_built_for_old_systems_simulates_and_ends_its_peers() -> None:

@@ -128,7 +128,7 @@ import pytest
 def test_forgotten(shardkv_cluster):
     cluster = shardkv_cluster(ctrl_peers=1, groups=1, replicas=1)
     cluster.run(cluster.up, cluster.layout)
-    assert len(cluster.running()) == 2
+    assert len(cluster._local.running()) == 2
     raise RuntimeError("in the middle")
 
 @pytest.mark.sim_limit(5)
@@ -264,7 +264,7 @@ def alike() -> Callable[[], Counter]:
 def counting(machine: Callable[[], Counter], *, watched: bool = True) -> None:
     async def body(world: SimWorld) -> None:
         if not watched:
-            world.watch = None
+            world._watch = None
         group = start_group(world, machine)
         client = group.client()
         await client.call(b"add")
@@ -318,7 +318,7 @@ def test_a_cluster_gets_faults_settles_and_is_checked() -> None:
                 assert await cluster.client().put("k", b"%d" % number) == number
         await settle(cluster)
         check_peers(cluster)
-        assert isinstance(world.watch, Watch) and world.watch.steps > 0 and world.story
+        assert isinstance(world._watch, Watch) and world._watch.steps > 0 and world._story
         return "done"
 
     assert Simulation(1, 60.0)(body) == "done"
@@ -331,7 +331,7 @@ def test_each_fault_happens_and_ends(kind: str) -> None:
         client = group.client()
         await group.wait_leader()
         await inject_faults(group, 20, kinds=[kind], every_s=1, lasts_s=0.5)
-        assert len(world.story) > 3 and all(text.startswith(kind) for _, text in world.story)
+        assert len(world._story) > 3 and all(text.startswith(kind) for _, text in world._story)
         assert await client.call(b"add") == b"1"
         await settle(group)
 
@@ -358,7 +358,7 @@ def test_a_group_that_cannot_settle_says_why() -> None:
     async def body(world: SimWorld) -> None:
         group = start_group(world, Counter)
         await group.wait_leader()
-        world.disk_conditions = DiskConditions(error=1.0)  # for peers that start from now on
+        world._disk_conditions = DiskConditions(error=1.0)  # for peers that start from now on
         group.crash(1)
         await settle(group, within_s=3)
 

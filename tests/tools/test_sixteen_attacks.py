@@ -107,7 +107,7 @@ class Target:
 
     def __init__(self, cluster: ProcessCluster, writer: Token) -> None:
         self.cluster = cluster
-        manifest = cluster.manifest
+        manifest = cluster._local.manifest
         self.tokens = {Role.NOBODY: None, Role.WRITE: writer, Role.ADMIN: manifest.token, Role.PEER: manifest.secret}
         self.lines = ExitStack()
 
@@ -118,7 +118,9 @@ class Target:
         """A connection after its handshake. A stranger is refused, and tries all the same."""
         line = self.connect(gid)
         welcome = line.greet(Hello(Kind.CLIENT, gid=gid), self.tokens[role])
-        assert welcome == (Welcome(cluster=self.cluster.manifest.cluster) if role else Welcome(Answer.DENIED, NO_TOKEN))
+        assert welcome == (
+            Welcome(cluster=self.cluster._local.manifest.cluster) if role else Welcome(Answer.DENIED, NO_TOKEN)
+        )
         return line
 
     def only_for(self, needed: Role, method: Method, *args: Any, gid: int = 1) -> None:
@@ -149,7 +151,7 @@ class Target:
         wait_for(leads)
 
     def logs(self, reason: str) -> None:
-        wait_for(lambda: reason in self.cluster.process(PEER).log_file.read_text())
+        wait_for(lambda: reason in self.cluster._local.process(PEER).log_file.read_text())
 
     def serves(self) -> None:
         """A new client finds the group through the controller, writes and reads."""
@@ -286,7 +288,7 @@ def test_views_are_for_the_operator_and_show_no_other_directory(target: Target) 
 
 
 def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target: Target) -> None:
-    right = target.cluster.manifest.cluster
+    right = target.cluster._local.manifest.cluster
     for cluster, incarnation in ((bytes(16), 1), (right, 1), (right, MAX_INT - 1)):
         hello = Hello(Kind.PEER, cluster, 1, incarnation=incarnation)
         assert target.connect().greet(hello, None) == Welcome(Answer.DENIED, NO_TOKEN)
@@ -296,7 +298,7 @@ def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target:
 
 
 def test_term_that_cannot_be_is_refused_even_from_a_peer(target: Target) -> None:
-    hello = Hello(Kind.PEER, target.cluster.manifest.cluster, 1, incarnation=MAX_INT - 1)
+    hello = Hello(Kind.PEER, target.cluster._local.manifest.cluster, 1, incarnation=MAX_INT - 1)
     before = target.status()["term"]
     for role, token in target.tokens.items():
         line = target.connect()
@@ -334,5 +336,5 @@ def test_shutdown_is_for_the_operator(target: Target) -> None:
     target.only_for(Role.ADMIN, Method.PEER_SHUTDOWN)
     target.serves()
     assert target.client(Role.ADMIN).call(Method.PEER_SHUTDOWN) == [Code.OK, True]
-    wait_for(lambda: not target.cluster.process(PEER).is_running())
+    wait_for(lambda: not target.cluster._local.process(PEER).is_running())
     trio.run(target.cluster.start, PEER)

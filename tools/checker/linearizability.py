@@ -57,7 +57,7 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
 
 def judge(history: Iterable[Op], model: Model | None = None, *, steps_max: int = STEPS_MAX) -> Verdict:
     """Check a history, and return the verdict. The search takes at most `steps_max` steps for each key."""
-    return (model or VersionedModel()).judge(history, steps_max=steps_max)
+    return (model or VersionedModel())._judge(history, steps_max=steps_max)
 
 
 # --- the model ------------------------------------------------------------------------------------------------------
@@ -97,44 +97,44 @@ class VersionedModel(Model):
             key_bytes(key): State(key_bytes(value), int(version)) for key, (value, version) in (initial or {}).items()
         }
 
-    def start(self, key: bytes) -> State:
+    def _start(self, key: bytes) -> State:
         """See `Model`."""
         found: State = self.initial.get(key, MISSING)
         return found
 
-    def step(self, state: State, op: Op) -> State | Impossible:
+    def _step(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
         return step(state, op)
 
-    def effect(self, state: State, op: Op) -> State | Impossible:
+    def _effect(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
         return effect(state, op)
 
-    def same(self, op: Op) -> Hashable:
+    def _same(self, op: Op) -> Hashable:
         """See `Model`."""
         return op.op, op.version, op.value
 
-    def shown(self, op: Op) -> State | Impossible:
+    def _shown(self, op: Op) -> State | Impossible:
         """See `Model`."""
         if op.op == "delete":
             return State(None, op.now or 0)
         return State(op.value, 1, exact=False) if op.now is None else State(op.value, op.now)
 
-    def starting(self, key: bytes, state: State) -> Model:
+    def _starting(self, key: bytes, state: State) -> Model:
         """See `Model`."""
-        return super().starting(key, {key: state})
+        return super()._starting(key, {key: state})
 
-    def text(self, state: State) -> str:
+    def _text(self, state: State) -> str:
         """See `Model`."""
         if state.value is None:
             return "missing"
         return text_of(state.value) + (f", version {state.version}" if state.exact else "")
 
-    def search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """See `Model`."""
         return _VersionedSearch(self, key, ops, steps_max)
 
-    def sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`."""
         reads: dict[bytes | None, list[Op]] = defaultdict(list)
         writers: dict[bytes | None, int] = defaultdict(int)
@@ -143,7 +143,7 @@ class VersionedModel(Model):
                 reads[op.value].append(op)
             elif op.op == "put" and op.result != "failed":
                 writers[op.value] += 1
-        for state in {self.start(op.key) for op in ops[:1]}:
+        for state in {self._start(op.key) for op in ops[:1]}:
             writers[state.value] += 1
         known: list[Known] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)

@@ -37,13 +37,13 @@ class RegisterModel(Model):
         old, new = op.value
         return (new, True) if state == old else None
 
-    def shown(self, op: Op) -> Any:
+    def _shown(self, op: Op) -> Any:
         """See `Model`."""
         if op.op == "read":
             return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
         return op.value if op.op == "write" else op.value[1]
 
-    def sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. An unknown write of a value that nobody has seen explains nothing, unless something was refused. If
         somebody has seen a value that only one operation wrote, that operation happened before."""
         seen: dict[Any, float] = {self.initial: FOREVER}
@@ -66,7 +66,7 @@ class RegisterModel(Model):
                 known.append(Known(replace(op, result="ok", end=max(op.start, seen[op.value])), op))
             elif op.value in seen or refused:
                 left.append(op)
-        rest = super().sort_out(left)
+        rest = super()._sort_out(left)
         return Sorted.of([*known, *rest.known], rest.unknown)
 
 
@@ -84,11 +84,11 @@ class CounterModel(Model):
         after = state if op.op == "read" else state + (1 if op.value is None else op.value)
         return after, after
 
-    def shown(self, op: Op) -> Any:
+    def _shown(self, op: Op) -> Any:
         """See `Model`."""
         return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
 
-    def commutes(self, ops: Sequence[Op]) -> bool:
+    def _commutes(self, ops: Sequence[Op]) -> bool:
         """See `Model`."""
         return True
 
@@ -129,15 +129,15 @@ class SetModel(Model):
             return state | bit, not there
         return state & ~bit, there
 
-    def shown(self, op: Op) -> Any:
+    def _shown(self, op: Op) -> Any:
         """See `Model`."""
         return self._state(op.answer or ()) if op.op == "read" and op.answer is not NOT_TOLD else IMPOSSIBLE
 
-    def commutes(self, ops: Sequence[Op]) -> bool:
+    def _commutes(self, ops: Sequence[Op]) -> bool:
         """See `Model`."""
         return all(op.op != "remove" for op in ops)
 
-    def sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. If somebody has seen a member that only one operation added, that operation happened before."""
         adds = Counter(op.value for op in ops if op.op == "add")
         seen = 0
@@ -161,10 +161,10 @@ class SetModel(Model):
                 sure.append(Known(known, op))
             else:
                 rest.append(op)
-        others = super().sort_out(rest)
+        others = super()._sort_out(rest)
         return Sorted.of([*sure, *others.known], others.unknown)
 
-    def text(self, state: int) -> str:
+    def _text(self, state: int) -> str:
         """See `Model`."""
         there = set(_ones(state))
         return text_of(frozenset(member for member, number in self._bits.items() if number in there))
@@ -192,17 +192,17 @@ class QueueModel(Model):
             return (*state, op.value), None
         return (state[1:], state[0]) if state else (state, None)
 
-    def part(self, op: Op) -> Any:
+    def _part(self, op: Op) -> Any:
         """See `Model`."""
         value = op.value if op.op == "enqueue" else op.answer
         return NOT_TOLD if value in self.initial else value
 
-    def sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`. Each value leaves the queue as it came: if one left before another one, it also came before
         it. Without this the search would notice a wrong order of two values only when they leave."""
         added = Counter(op.value for op in ops if op.op == "enqueue") + Counter(self.initial)
         left = {op.answer: op for op in ops if op.op == "dequeue" and op.result == "ok" and added[op.answer] == 1}
-        found = super().sort_out([op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened])
+        found = super()._sort_out([op for op in ops if op.op == "dequeue" or op.result != "maybe" or op.happened])
         all_known = not any(ops[0].op == "dequeue" for ops in found.unknown)
         stays, known, unknown = [], [], found.unknown
         for op, told, _ in found.known:
@@ -303,9 +303,9 @@ class LockModel(Model):
             return (Held(owner, state.token), True) if state.owner is None else None
         return (Held(None, state.token), True) if state.owner == owner else None
 
-    def step(self, state: Held, op: Op) -> Any:
+    def _step(self, state: Held, op: Op) -> Any:
         """See `Model`."""
-        after = self.effect(state, op)
+        after = self._effect(state, op)
         refused = op.result == "refused" or op.answer is False
         if refused or after is IMPOSSIBLE:
             return state if refused and after is IMPOSSIBLE else IMPOSSIBLE
@@ -313,13 +313,13 @@ class LockModel(Model):
             return after
         return Held(after.owner, op.answer) if op.answer > state.token else IMPOSSIBLE
 
-    def shown(self, op: Op) -> Held | Impossible:
+    def _shown(self, op: Op) -> Held | Impossible:
         """See `Model`."""
         if op.answer is False:
             return IMPOSSIBLE
         return Held() if op.op == "release" else Held(op.client if op.value is None else op.value)
 
-    def text(self, state: Held) -> str:
+    def _text(self, state: Held) -> str:
         """See `Model`."""
         return "free" if state.owner is None else text_of(state.owner)
 

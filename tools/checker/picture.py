@@ -83,20 +83,22 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
         text = f"{key.why[0]}: " + "; ".join(key.why[1:]) + "."
     if len(shown) < len(ops):
         text += f" {len(shown)} of them are shown" + (", around the failure." if key.stuck else ".")
-    title = f"{f'Key {text_of(key.key)}' if key.key else 'All operations'}: {WORDS[key.verdict].format(key.model.rule)}"
+    title = (
+        f"{f'Key {text_of(key.key)}' if key.key else 'All operations'}: {WORDS[key.verdict].format(key.model._rule)}"
+    )
     return Lanes(title, lanes, KINDS, Axis(begin, end, unit="s"), text)
 
 
 def _values(key: KeyVerdict, end: float) -> Iterator[Span]:
     """The values of the key, up to the answer that has no explanation. Each operation takes effect as early as the
     order lets it."""
-    model, at, since, state = key.model, 0.0, 0.0, key.model.start(key.key)
+    model, at, since, state = key.model, 0.0, 0.0, key.model._start(key.key)
     for op, after in zip(key.order, key.states(), strict=True):
         at = max(at, op.start)
         if after != state:
-            yield _value(model.text(state), since, at)
+            yield _value(model._text(state), since, at)
             since, state = at, after
-    yield _value(model.text(state), since, max(min([end, *(op.end for op in key.stuck)]), since))
+    yield _value(model._text(state), since, max(min([end, *(op.end for op in key.stuck)]), since))
 
 
 def _value(text: str, since: float, until: float) -> Span:

@@ -65,9 +65,9 @@ class KeyVerdict:
 
     def states(self) -> Iterator[Any]:
         """The state after each operation of `order`."""
-        state = self.model.start(self.key)
+        state = self.model._start(self.key)
         for op in self.order:
-            after = (self.model.effect if op.result == "maybe" else self.model.step)(state, op)
+            after = (self.model._effect if op.result == "maybe" else self.model._step)(state, op)
             state = state if after is IMPOSSIBLE else after
             yield state
 
@@ -81,7 +81,7 @@ class Verdict:
     @property
     def rule(self) -> str:
         """What the history should be."""
-        return self.keys[0].model.rule if self.keys else Model.rule
+        return self.keys[0].model._rule if self.keys else Model._rule
 
     @property
     def verdict(self) -> str:
@@ -104,7 +104,7 @@ class Verdict:
 def headline(key: KeyVerdict) -> str:
     """What is wrong with a key, in one line."""
     if key.why:
-        return f"not {key.model.rule}: {key.why[0]}"
+        return f"not {key.model._rule}: {key.why[0]}"
     name = f"key {text_of(key.key)}: " if key.key else ""
     return f"{name}{key.verdict}, {len(key.order)} of {key.ops} operations explained"
 
@@ -146,7 +146,7 @@ class Model:
     """Those that never change the state. The search is faster if it knows them."""
     any_client = False
     """Whether it makes no difference which client does an operation. The search is faster then."""
-    rule = "linearizable"
+    _rule = "linearizable"
 
     def __init__(self, initial: Any = NOT_TOLD) -> None:
         if initial is not NOT_TOLD:
@@ -158,7 +158,7 @@ class Model:
         and `client`."""
         raise NotImplementedError
 
-    def judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
+    def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
         """Check a history, key by key. The search takes at most `steps_max` steps for each."""
         by_key: dict[bytes, list[Op]] = defaultdict(list)
         for op in history:
@@ -166,7 +166,7 @@ class Model:
         found: list[KeyVerdict] = []
         failed = 0
         for key, ops in sorted(by_key.items()):
-            verdict = self.search(key, ops, steps_max).run()
+            verdict = self._search(key, ops, steps_max).run()
             if verdict.verdict == "illegal" and failed < EXPLAINED:
                 failed += 1
                 verdict = replace(verdict, conflict=Conflict(self, key, ops).smallest(verdict.stuck))
@@ -175,11 +175,11 @@ class Model:
 
     # What the search needs. The judges of this package make it faster by overriding these.
 
-    def start(self, key: bytes) -> Any:
+    def _start(self, key: bytes) -> Any:
         """The state of a key at the beginning."""
         return self.initial
 
-    def step(self, state: Any, op: Op) -> Any:
+    def _step(self, state: Any, op: Op) -> Any:
         """The state after an operation whose answer is known, or `IMPOSSIBLE`."""
         done = self.apply(state, op)
         if done is None:
@@ -188,35 +188,35 @@ class Model:
         right = op.answer is NOT_TOLD or answer == op.answer or frozen(answer) == op.answer
         return after if right and op.result != "refused" else IMPOSSIBLE
 
-    def effect(self, state: Any, op: Op) -> Any:
+    def _effect(self, state: Any, op: Op) -> Any:
         """The state after an operation whose outcome is unknown, if it did take effect."""
         done = self.apply(state, op)
         return IMPOSSIBLE if done is None else done[0]
 
-    def same(self, op: Op) -> Hashable:
+    def _same(self, op: Op) -> Hashable:
         """Equal for operations that have the same effect in every state."""
         return (op.op, op.value) if self.any_client else (op.op, op.value, op.client)
 
-    def commutes(self, ops: Sequence[Op]) -> bool:
+    def _commutes(self, ops: Sequence[Op]) -> bool:
         """Whether these operations lead to the same state in every order."""
         return False
 
-    def shown(self, op: Op) -> Any:
+    def _shown(self, op: Op) -> Any:
         """The state right after an operation, if its answer shows all of it, or else `IMPOSSIBLE`."""
         return IMPOSSIBLE
 
-    def part(self, op: Op) -> Any:
+    def _part(self, op: Op) -> Any:
         """For objects whose values do not influence each other: the value. If the operations with one value are left out, a
         possible history stays possible. `NOT_TOLD` for operations that must stay."""
         return NOT_TOLD
 
-    def starting(self, key: bytes, state: Any) -> Model:
+    def _starting(self, key: bytes, state: Any) -> Model:
         """The same model with another state at the beginning."""
         other = copy(self)
         other.initial = state
         return other
 
-    def sort_out(self, ops: Sequence[Op]) -> Sorted:
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """Divide the operations into those that did happen, and those that may have happened."""
         known: list[Known] = []
         unknown: dict[Hashable, list[Op]] = defaultdict(list)
@@ -228,14 +228,14 @@ class Model:
             elif op.happened:
                 known.append(Known(replace(op, result="ok", end=FOREVER), op))
             elif op.op not in self.reads:
-                unknown[self.same(op)].append(op)
+                unknown[self._same(op)].append(op)
         return Sorted.of(known, unknown.values())
 
-    def search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """The search for an order of the operations of one key."""
         return Search(self, key, ops, steps_max)
 
-    def text(self, state: Any) -> str:
+    def _text(self, state: Any) -> str:
         """A state in words, for pictures."""
         return text_of(state)
 
@@ -293,7 +293,7 @@ class Search:
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int) -> None:
         self.model = model
         self.key = key
-        self.known, self.classes = model.sort_out(ops)
+        self.known, self.classes = model._sort_out(ops)
         self.starts = [one.op.start for one in self.known]
         self.ends = [one.op.end for one in self.known]
         self.silent = [one.op.op in model.reads or one.op.result != "ok" for one in self.known]
@@ -302,7 +302,7 @@ class Search:
         self.left = steps_max
         self.steps_max = steps_max
         self.seen: dict[tuple[int, int, Any], list[tuple[int, ...]]] = {}
-        self.commutes = model.commutes(ops)
+        self.commutes = model._commutes(ops)
         self.ranked = any(one.rank for one in self.known)
 
     def run(self) -> KeyVerdict:
@@ -312,7 +312,7 @@ class Search:
         if never:
             return KeyVerdict(self.model, self.key, "illegal", total, stuck=tuple(never))
         path: list[Op] = []
-        place = self.place((0, 0, (0,) * len(self.classes), self.model.start(self.key)))
+        place = self.place((0, 0, (0,) * len(self.classes), self.model._start(self.key)))
         best: tuple[int, list[Op], Node] = (-1, [], place.node)
         stack = [place]
         while stack:
@@ -340,8 +340,8 @@ class Search:
         return self._verdict("illegal", *best[1:])
 
     def step(self, state: Any, op: Op) -> Any:
-        """See `Model.step`."""
-        return self.model.step(state, op)
+        """See `Model._step`."""
+        return self.model._step(state, op)
 
     def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
         """The counts of unknown operations that make a difference for the rest of the search."""
@@ -376,7 +376,7 @@ class Search:
             count = counts[number]
             if count == len(ops) or ops[count].start > place.until:
                 continue
-            after = self.model.effect(state, ops[count])
+            after = self.model._effect(state, ops[count])
             if after is not IMPOSSIBLE and after != state:
                 options.append((ops[count], (low, bits, with_one_more(counts, number), after)))
         return options
@@ -402,7 +402,7 @@ class Search:
         for index in found:
             op = self.known[index].op
             blind = op.answer is NOT_TOLD and op.now is None and op.result == "ok"
-            same = self.model.same(op) if blind else index
+            same = self.model._same(op) if blind else index
             if same not in first or self.ends[index] < self.ends[first[same]]:
                 first[same] = index
         return found if len(first) == len(found) else sorted(first.values())
@@ -464,12 +464,12 @@ class Conflict:
             return found
         until = min((op.end for op in stuck), default=FOREVER)
         ops = [op for op in self.ops if op.start <= until]
-        shown = [(op, self.model.shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
+        shown = [(op, self.model._shown(op)) for op in reversed(ops) if op.result == "ok" and op.end < until]
         begins = [(op, state) for op, state in shown if state is not IMPOSSIBLE]
         place = 0
         while place < len(begins):
             begin, state = begins[place]
-            model = self.model.starting(self.key, state)
+            model = self.model._starting(self.key, state)
             near = [op for op in ops if op.end >= begin.start and op is not begin]
             before = [weaker for op in near if op.start <= begin.end and (weaker := self._weaker(op)) is not None]
             facts = [op for op in near if op.start > begin.end]
@@ -480,7 +480,7 @@ class Conflict:
 
     def _values(self) -> tuple[Op, ...]:
         """If the values do not influence each other: the operations with as few values as possible."""
-        parts = {op: self.model.part(op) for op in self.ops}
+        parts = {op: self.model._part(op) for op in self.ops}
         values = [part for part in dict.fromkeys(parts.values()) if part is not NOT_TOLD]
 
         def only(kept: list[Any]) -> list[Op]:
@@ -515,7 +515,7 @@ class Conflict:
         """Whether these facts cannot be explained, whatever the weak operations did."""
         if self.left <= 0:
             return False
-        found = model.search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
+        found = model._search(self.key, weak + facts, min(self.left, TRY_STEPS)).run()
         self.left -= found.steps + 1
         return found.verdict == "illegal"
 

@@ -105,12 +105,12 @@ class AppendModel(Model):
         self.initial = {frozen(key): frozen(list(elements)) for key, elements in (initial or {}).items()}
         if isolation not in (*FORBIDDEN, "strict serializable"):
             raise ValueError(f"isolation is one of {', '.join((*FORBIDDEN, 'strict serializable'))}, not {isolation!r}")
-        self.rule = isolation
+        self._rule = isolation
 
-    def judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
+    def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
         transactions = _Transactions(list(history), self.initial)
-        forbidden = FORBIDDEN.get(self.rule)
+        forbidden = FORBIDDEN.get(self._rule)
         count = len(transactions.ops)
         found = [
             KeyVerdict(self, b"", "illegal", count, stuck=one.ops, conflict=one.ops, why=(one.name, *one.why))

@@ -70,7 +70,7 @@ def check(
     ops = _read(history, model, by_key)
     began = time.monotonic()
     try:
-        verdict = model.judge(ops, steps_max=steps)
+        verdict = model._judge(ops, steps_max=steps)
     except (ValueError, TypeError) as error:
         fail(f"{history}: model {name}: {error}", USAGE)
     seconds = time.monotonic() - began

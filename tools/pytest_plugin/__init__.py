@@ -138,7 +138,7 @@ def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Simulation
         pytest.fail("shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`", False)
     simulation = Simulation(shardkv_seed, limit_of(request.node))
     item = request.node
-    note(item, lambda: [*simulation.story(), reproduce(item, shardkv_seed)])
+    note(item, lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
     return simulation
 
 
@@ -156,7 +156,7 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
         folder = tmp_path / f"cluster-{len(made) + 1}"
         cluster = ProcessCluster(folder, **layout) if machine is None else ProcessGroup(folder, machine, **layout)
         made.append(cluster)
-        note(request.node, lambda: [*cluster.deaths(), f"logs of the processes: {cluster.folder / 'logs'}"])
+        note(request.node, lambda: [*cluster._local.deaths(), f"logs of the processes: {cluster.folder / 'logs'}"])
         return cluster
 
     yield make

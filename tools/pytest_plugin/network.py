@@ -134,7 +134,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     if world is None or not (twice or file):
         return (yield)
     events: list[Event] = []
-    world.trace.log = lambda *event: events.append(event)
+    world._trace.log = lambda *event: events.append(event)
     try:
         result = yield
     finally:

@@ -41,7 +41,7 @@ def page(test: str, world: World, events: Sequence[Event]) -> str:
 
 
 def _states(host: Host, end_s: float) -> Iterator[Span]:
-    for (begin_s, state), (until_s, _) in pairwise([*host.states, (end_s, "")]):
+    for (begin_s, state), (until_s, _) in pairwise([*host._states, (end_s, "")]):
         if state != "up":
             yield Span(state, begin_s, until_s, f"is {state} ({begin_s:.3f} to {until_s:.3f} s)", state)
 

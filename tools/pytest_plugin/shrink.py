@@ -66,7 +66,7 @@ def _shrunk(
 
     world = item.stash[WORLD]
     until = time.monotonic() + SECONDS
-    limit_s = world.limit_s if world.ended_s is None else min(world.limit_s, 2 * world.ended_s + 60)
+    limit_s = world.limit_s if world._ended_s is None else min(world.limit_s, 2 * world._ended_s + 60)
 
     def play(plan: Plan) -> bool:
         nonlocal reports

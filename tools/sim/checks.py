@@ -26,9 +26,9 @@ async def settle(target: SimGroup | SimCluster, within_s: float = 30.0) -> None:
     """End all faults: connect all hosts, and start or resume all peers. Return as soon as all peers have applied the whole
     log. Raises `AssertionError` if that takes longer than `within_s` virtual seconds, for example because clients go on
     writing."""
-    groups = [target] if isinstance(target, SimGroup) else target.raft_groups()
+    groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
     for group in groups:
-        group.world.net.heal()
+        group._world.net.heal()
         group.resume()
     with trio.move_on_after(within_s):
         while not all(map(_at_rest, groups)):
@@ -63,16 +63,16 @@ def check_peers(target: SimGroup | SimCluster, *, rows: bool = True) -> None:
     States are compared by their hashes, and those of your own state machine also row by row. Use `rows=False` if it does work
     in `background`.
     """
-    for group in [target] if isinstance(target, SimGroup) else target.raft_groups():
+    for group in [target] if isinstance(target, SimGroup) else target._raft_groups():
         ours = any(isinstance(peer.machine, VersionedMachine) for peer in group.peers.values())
         _check_group(group, rows and not ours)
 
 
 def _check_group(group: SimGroup, rows: bool) -> None:
-    for peer, error in group.died:
+    for peer, error in group._died:
         assert not isinstance(error, AssertionError), f"{group.names[peer]} broke a rule and ended: {error}"
-    watch, cores = group.world.watch, [peer.node.core for peer in group.peers.values()]
-    witness = GroupWitness() if watch is None else watch.groups.setdefault(group.gid, GroupWitness())
+    watch, cores = group._world._watch, [peer.node.core for peer in group.peers.values()]
+    witness = GroupWitness() if watch is None else watch.groups.setdefault(group._gid, GroupWitness())
     for core in cores:
         check(core)
         witness.observe(core)
@@ -105,7 +105,7 @@ def _compare(who: str, one: State, two: State) -> None:
 def _replayed(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -> State | None:
     """The state of a new machine after the committed log. None if the witness has not seen the whole log."""
     entries = [witness.committed.get(index) for index in range(1, upto.index + 1)]
-    machine, time_ms = group.machine(), 0
+    machine, time_ms = group._machine(), 0
     with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
         for entry in entries:
             if entry is None:
@@ -116,6 +116,6 @@ def _replayed(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -
                 time_ms = max(time_ms, entry.time_ms)
                 for operation in decode_operations(entry.data):
                     apply_operation(
-                        machine, txn, operation, AppliedAt(entry.id, time_ms), sessions_max=group.sessions_max
+                        machine, txn, operation, AppliedAt(entry.id, time_ms), sessions_max=group._sessions_max
                     )
         return _state(machine, txn, rows)

@@ -56,10 +56,10 @@ class GroupClient:
     """
 
     def __init__(self, group: SimGroup) -> None:
-        world = group.world
+        world = group._world
         name = next(name for n in count(1) if (name := f"client-{n}") not in world.net.hosts)
-        self.group = group
-        self.host = world.host(name)
+        self._group = group
+        self.host = world._host(name)
         self.retries = 0
         """How often `call` had to send a command again."""
         self._rpc = world.net.rpc(self.host)
@@ -95,12 +95,12 @@ class GroupClient:
         return await self._send(plain(command))
 
     async def _send(self, operation: Operation) -> bytes:
-        names = self.group.addresses
+        names = self._group._addresses
         peer = self._next_peer % len(names)
         self._next_peer = peer + 1  # unless this one answers
         try:
             word, value = await self._rpc.call(
-                names[peer], SUBMIT, list(operation), gid=self.group.gid, timeout_s=ANSWER_S
+                names[peer], SUBMIT, list(operation), gid=self._group._gid, timeout_s=ANSWER_S
             )
         except CallFailed as error:
             raise (Maybe if error.sent else Unavailable)(str(error)) from error

@@ -50,14 +50,14 @@ class SimKvServer:
 
     def __init__(self, world: SimWorld) -> None:
         self.world = world
-        self.gid = 0
+        self._gid = 0
         self.names = {0: server_name(0, 0)}
         self.server: KvServer | None = None
         self._host: SimHost | None = None
         self._writer: SimWriter | None = None
 
     @property
-    def addresses(self) -> tuple[str, ...]:
+    def _addresses(self) -> tuple[str, ...]:
         """Its address."""
         return tuple(self.names.values())
 
@@ -67,11 +67,11 @@ class SimKvServer:
             return
         machine = KvMachine()
         name = self.names[0]
-        host = self._host = self.world.host(name)
-        disk, _ = self.world.disk(name, "state", ("meta", *machine.tables))
-        self._writer = self.world.writer(host, "state", disk, lambda error: self.crash())
-        self.server = KvServer(machine, self._writer, partial(self.world.wall_ms, name))
-        host.serve(self.gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, needs_of(self.gid)))
+        host = self._host = self.world._host(name)
+        disk, _ = self.world._disk(name, "state", ("meta", *machine.tables))
+        self._writer = self.world._writer(host, "state", disk, lambda error: self.crash())
+        self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name))
+        host.serve(self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, needs_of(self._gid)))
 
     def crash(self, *peers: int) -> None:
         """Crash the server."""
@@ -106,22 +106,22 @@ class SimCluster:
         forming: bool = False,
         machine_of: Callable[[int, int], GroupMachine] = lambda shards, gid: GroupMachine(shards),
     ) -> None:
-        self.world = world
-        self.lease_reads = lease_reads
-        self.sessions_max = sessions_max
-        self.store_sessions = store_sessions
-        self.page_bytes = page_bytes
-        self.forming = forming
-        self.machine_of = machine_of
-        self.service = service
-        self.replicas = replicas
-        self.shards = shards
-        self.config = config
-        self.limits = limits
-        self.groups: dict[int, SimGroup] = {}
-        self.listed: dict[int, tuple[str, ...]] = {}
+        self._world = world
+        self._lease_reads = lease_reads
+        self._sessions_max = sessions_max
+        self._store_sessions = store_sessions
+        self._page_bytes = page_bytes
+        self._forms_itself = forming
+        self._machine_of = machine_of
+        self._service = service
+        self._replicas = replicas
+        self._shards = shards
+        self._config = config
+        self._limits = limits
+        self._groups: dict[int, SimGroup] = {}
+        self._listed: dict[int, tuple[str, ...]] = {}
         """Wrong addresses of groups: old ones, or ones that now belong to another group."""
-        self.id = b""
+        self._id = b""
         self._hosts = count(1)
         self.store: SimGroup | SimKvServer
         if store == "kvsrv":
@@ -135,18 +135,18 @@ class SimCluster:
     def _serve(self, group: SimGroup, peer: int, alive: SimPeer) -> None:
         server = alive.server
         assert server is not None
-        rpc = self.world.net.rpc(alive.host)
-        nonce = self.world.rng("nonce", alive.host.name, alive.node.core.state.boot).randbytes(12)
+        rpc = self._world.net.rpc(alive.host)
+        nonce = self._world.rng("nonce", alive.host.name, alive.node.core.state.boot).randbytes(12)
         service = ControllerService(
             alive.node,
             server.machine,
             self._group_of(rpc, alive.host.name),
             server.not_leader,
             nonce=nonce,
-            shards=self.shards,
-            wall_ms=partial(self.world.wall_ms, alive.host.name),
-            page_bytes=self.page_bytes,
-            cluster=self.id,
+            shards=self._shards,
+            wall_ms=partial(self._world._wall_ms, alive.host.name),
+            page_bytes=self._page_bytes,
+            cluster=self._id,
         )
         server.extra = lambda request: None if service.on_request(request) else request.reply([12, "unknown"])
         alive.tasks.append(service.run)
@@ -157,36 +157,36 @@ class SimCluster:
         def group_of(gid: int, addresses: tuple[str, ...]) -> GroupCaller:
             key = (gid, addresses)
             if key not in known:
-                known[key] = GroupCaller(rpc, gid, addresses, rng=self.world.rng("group clerk", name, gid))
+                known[key] = GroupCaller(rpc, gid, addresses, rng=self._world.rng("group clerk", name, gid))
             return known[key]
 
         return group_of
 
     # --- parts ---------------------------------------------------------------------------------------------------
 
-    def raft_groups(self) -> list[SimGroup]:
+    def _raft_groups(self) -> list[SimGroup]:
         """All Raft groups, the controllers first. A `kvsrv` is not one of them."""
         first = [self.store] if isinstance(self.store, SimGroup) else []
-        return first + [self.groups[gid] for gid in sorted(self.groups)]
+        return first + [self._groups[gid] for gid in sorted(self._groups)]
 
     def group(self, gid: int) -> SimGroup:
         """A group by its number. Group 0 are the controllers. A new group is created, but not started."""
         if gid == 0:
             assert isinstance(self.store, SimGroup), "group 0 is a kvsrv"
             return self.store
-        if gid not in self.groups:
-            self.groups[gid] = SimGroup(
-                self.world,
+        if gid not in self._groups:
+            self._groups[gid] = SimGroup(
+                self._world,
                 gid,
-                self.replicas,
-                lambda: self.machine_of(self.shards, gid),
-                config=self.config,
-                limits=self.limits,
-                lease_reads=self.lease_reads,
-                sessions_max=self.sessions_max,
-                forming=self.forming,
+                self._replicas,
+                lambda: self._machine_of(self._shards, gid),
+                config=self._config,
+                limits=self._limits,
+                lease_reads=self._lease_reads,
+                sessions_max=self._sessions_max,
+                forming=self._forms_itself,
             )
-        return self.groups[gid]
+        return self._groups[gid]
 
     def start_group(self, gid: int) -> SimGroup:
         """Start all peers of a group, and return it."""
@@ -194,38 +194,38 @@ class SimCluster:
         group.start()
         return group
 
-    def start_copy(self, name: str) -> SimCluster:
+    def _start_copy(self, name: str) -> SimCluster:
         """Start a cluster with another id on other hosts, from copies of the disks of the peers that are up. Its
         controllers must be told the addresses of its groups."""
         new = copy(self)
-        new.id, new.listed = name.encode(), {}
-        new.store = self.group(0).start_copy(name, KvMachine, new._serve if self.service else None)
-        machine = partial(GroupMachine, self.shards)
-        new.groups = {gid: group.start_copy(name, machine) for gid, group in self.groups.items() if group.peers}
+        new._id, new._listed = name.encode(), {}
+        new.store = self.group(0)._start_copy(name, KvMachine, new._serve if self._service else None)
+        machine = partial(GroupMachine, self._shards)
+        new._groups = {gid: group._start_copy(name, machine) for gid, group in self._groups.items() if group.peers}
         return new
 
-    def servers(self, gid: int) -> tuple[str, ...]:
+    def _servers(self, gid: int) -> tuple[str, ...]:
         """The addresses of a group that the controllers are told."""
-        return self.listed.get(gid) or self.group(gid).addresses
+        return self._listed.get(gid) or self.group(gid)._addresses
 
-    def client_host(self, kind: str = "client") -> SimHost:
+    def _client_host(self, kind: str = "client") -> SimHost:
         """Start a new host for a client."""
-        return self.world.host(f"{kind}-{next(self._hosts)}")
+        return self._world._host(f"{kind}-{next(self._hosts)}")
 
-    def controller(self) -> SimController:
+    def _controller(self) -> SimController:
         """A controller on a new host of a client, as in the labs."""
-        host = self.client_host("controller")
-        rpc = self.world.net.rpc(host)
-        rng = self.world.rng("store clerk", host.name)
-        client = make_group_client(rpc, self.store.addresses, rng=rng, sessions=self.store_sessions)
+        host = self._client_host("controller")
+        rpc = self._world.net.rpc(host)
+        rng = self._world.rng("store clerk", host.name)
+        client = make_group_client(rpc, self.store._addresses, rng=rng, sessions=self._store_sessions)
         controller = Controller(
             RemoteStore(client),
             self._group_of(rpc, host.name),
-            nonce=self.world.rng("nonce", host.name).randbytes(12),
-            shards=self.shards,
-            wall_ms=partial(self.world.wall_ms, host.name),
-            page_bytes=self.page_bytes,
-            cluster=self.id,
+            nonce=self._world.rng("nonce", host.name).randbytes(12),
+            shards=self._shards,
+            wall_ms=partial(self._world._wall_ms, host.name),
+            page_bytes=self._page_bytes,
+            cluster=self._id,
         )
         return SimController(host, controller)
 
@@ -244,13 +244,13 @@ class SimCluster:
         It asks the controller peers for the configuration, as in production. With `own_controller` it reads the configuration
         from their store itself, as in the labs. That is the default in a cluster without controller peers.
         """
-        machine = host or self.client_host()
-        rpc = self.world.net.rpc(machine)
-        rng = self.world.rng("clerk", machine.name)
-        if own_controller is False or (own_controller is None and self.service):
-            return make_client(rpc, self.store.addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
-        store = RemoteStore(make_group_client(rpc, self.store.addresses, rng=rng))
-        reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self.shards, cluster=self.id)
+        machine = host or self._client_host()
+        rpc = self._world.net.rpc(machine)
+        rng = self._world.rng("clerk", machine.name)
+        if own_controller is False or (own_controller is None and self._service):
+            return make_client(rpc, self.store._addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
+        store = RemoteStore(make_group_client(rpc, self.store._addresses, rng=rng))
+        reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self._shards, cluster=self._id)
 
         async def query() -> Routing:
             return await reader.query()
@@ -259,16 +259,16 @@ class SimCluster:
 
     def controller_client(self) -> ControllerClient:
         """A client of the controller peers, which adds and removes groups and moves shards."""
-        host = self.client_host()
-        return ControllerClient(self.world.net.rpc(host), self.store.addresses, self.world.rng("control", host.name))
+        host = self._client_host()
+        return ControllerClient(self._world.net.rpc(host), self.store._addresses, self._world.rng("control", host.name))
 
-    async def set_up(self, controller: Controller) -> ShardConfig:
+    async def _set_up(self, controller: Controller) -> ShardConfig:
         """Start group 0 and group 1, and create the first configuration, in which group 1 has all shards."""
         self.store.start()
         self.start_group(1)
         await self.store.wait_leader()
         await self.group(1).wait_leader()
-        await controller.init_config({1: self.servers(1)})
+        await controller.init_config({1: self._servers(1)})
         return (await controller.current())[0]
 
 
@@ -280,9 +280,9 @@ async def start_cluster(
     cluster = SimCluster(world, controllers=ctrl_peers, replicas=replicas, shards=shards, service=True)
     for gid in range(1, groups + 1):
         cluster.group(gid)
-    for group in cluster.raft_groups():
+    for group in cluster._raft_groups():
         group.start()
-    for group in cluster.raft_groups():
+    for group in cluster._raft_groups():
         await group.wait_leader()
-    await cluster.controller_client().init({gid: cluster.servers(gid) for gid in cluster.groups})
+    await cluster.controller_client().init({gid: cluster._servers(gid) for gid in cluster._groups})
     return cluster

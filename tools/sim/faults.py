@@ -35,7 +35,7 @@ async def _crash(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
 @asynccontextmanager
 async def _crash_group(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
     group.crash()
-    yield f"group {group.gid}"
+    yield f"group {group._gid}"
     group.start()
 
 
@@ -51,7 +51,7 @@ async def _pause(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def _loss(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
-    net = group.world.net
+    net = group._world.net
     before, net.conditions = net.conditions, UNRELIABLE
     try:
         yield "all hosts"
@@ -61,8 +61,8 @@ async def _loss(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def _cut(cut: Cut, group: SimGroup, peer: int, rng: Random) -> AsyncIterator[str]:
-    links = cut.draw(group.hosts(peer), rng)
-    with group.world.cut(links):
+    links = cut.draw(group._hosts(peer), rng)
+    with group._world.cut(links):
         yield describe(links)
 
 
@@ -88,7 +88,7 @@ async def _snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[st
     for node in nodes:
         node.limits = replace(node.limits, log_bytes=1, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
     try:
-        with group.world.cut(between([group.names[peer]], group.addresses)):
+        with group._world.cut(between([group.names[peer]], group._addresses)):
             yield group.names[peer]
     finally:
         for node, limits in zip(nodes, before, strict=True):
@@ -102,7 +102,7 @@ async def _lose_disk(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[s
         return
     group.crash(peer)
     yield group.names[peer]
-    while not await group.replace(peer):
+    while not await group._replace(peer):
         pass  # the group has no leader yet
     while peer in group.peers and group.peers[peer].node.core.state.mode is Mode.RECOVERING:
         await trio.sleep(0.05)
@@ -136,9 +136,9 @@ async def inject_faults(
     time between two faults, and `lasts_s` the mean length of one. All faults have ended when this returns. If it is
     cancelled, some peers may still be down: `settle` starts them.
     """
-    groups = [target] if isinstance(target, SimGroup) else target.raft_groups()
-    world = groups[0].world
-    rng = world.rng("faults", *(group.gid for group in groups), world.now())
+    groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
+    world = groups[0]._world
+    rng = world.rng("faults", *(group._gid for group in groups), world.now())
     until = world.now() + seconds
     while (begin := world.now() + rng.expovariate(1 / every_s)) < until:
         await trio.sleep_until(begin)

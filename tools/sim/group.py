@@ -157,40 +157,42 @@ class SimGroup:
         forming: bool = False,
         service: Callable[[SimGroup, int, SimPeer], Any] | None = None,
     ) -> None:
-        self.world = world
-        self.gid = gid
-        self.machine = machine
-        self.config = config or RaftConfig()
-        self.limits = limits or NodeLimits()
-        self.lease_reads = lease_reads
-        self.sessions_max = sessions_max
-        self.compare = compare
+        self._world = world
+        self._gid = gid
+        self._machine = machine
+        self._config = config or RaftConfig()
+        self._limits = limits or NodeLimits()
+        self._lease_reads = lease_reads
+        self._sessions_max = sessions_max
+        self._compare = compare
         """Whether the peers compare the hashes of their states with each other."""
-        self.forming = forming
+        self._forms_itself = forming
         """Whether each peer creates its own disk, like `serve --new`. Otherwise all disks are created together."""
-        self.service = service
+        self._service = service
         self.names = {i: server_name(gid, i) for i in range(peers)}
-        self.membership = Membership(tuple(Member(i, i + 1) for i in range(peers)))
-        self.incarnations = {m.id: m.incarnation for m in self.membership.voters}
+        self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)))
+        self._incarnations = {m.id: m.incarnation for m in self._membership.voters}
         self.peers: dict[int, SimPeer] = {}
+        """The peers that are up, by number. `peers[0].node.status().snapshots` counts the snapshots that peer 0 has
+        installed."""
         self._made: set[str] = set()
         self._watched = True
-        self.died: list[tuple[int, BaseException]] = []
-        self.damaged: set[int] = set()
+        self._died: list[tuple[int, BaseException]] = []
+        self._damaged: set[int] = set()
         """Peers whose `state/` was found damaged while they ran. They start with an empty one."""
-        self.repaired: list[tuple[int, str]] = []
+        self._repaired: list[tuple[int, str]] = []
         """What peers found damaged on their disks when they started."""
 
     @property
-    def addresses(self) -> tuple[str, ...]:
+    def _addresses(self) -> tuple[str, ...]:
         """The addresses of all peers, also of those that are down."""
         return tuple(self.names.values())
 
-    def hosts(self, peer: int = 0) -> Hosts:
+    def _hosts(self, peer: int = 0) -> Hosts:
         """The hosts of the network, for a cut around this peer."""
-        everybody = sorted(self.world.net.hosts)
+        everybody = sorted(self._world.net.hosts)
         clients = [host for host in everybody if not host.startswith("server")]
-        return Hosts(everybody, clients, self.addresses, self.names[peer])
+        return Hosts(everybody, clients, self._addresses, self.names[peer])
 
     def start(self, *peers: int) -> None:
         """Start these peers from their disks, or without arguments all that are down. A new peer gets new disks."""
@@ -198,16 +200,16 @@ class SimGroup:
             if peer not in self.peers:
                 self._start(peer)
 
-    def start_new(self, peer: int) -> None:
+    def _start_new(self, peer: int) -> None:
         """Start a peer with new, empty disks, like `serve --new`. What it had is lost."""
         self.crash(peer)
-        for place in [place for place in self.world.disks if place[0] == self.names[peer]]:
-            del self.world.disks[place]
-        if self.world.watch is not None:
-            self.world.watch.emptied(self.gid, peer)
+        for place in [place for place in self._world._disks if place[0] == self.names[peer]]:
+            del self._world._disks[place]
+        if self._world._watch is not None:
+            self._world._watch.emptied(self._gid, peer)
         self._start(peer, new=True)
 
-    def start_copy(
+    def _start_copy(
         self,
         name: str,
         machine: Callable[[], StateMachine],
@@ -215,39 +217,39 @@ class SimGroup:
     ) -> SimGroup:
         """Start another group, from copies of the disks of the peers that are up. The names of its hosts end with
         `name`. The world's `watch` does not check it, because it has the same number as this one."""
-        new = SimGroup(self.world, self.gid, len(self.names), machine, config=self.config, service=service)
+        new = SimGroup(self._world, self._gid, len(self.names), machine, config=self._config, service=service)
         new.names = {peer: f"{old}-{name}" for peer, old in self.names.items()}
-        new.incarnations, new.sessions_max, new._watched = dict(self.incarnations), self.sessions_max, False
+        new._incarnations, new._sessions_max, new._watched = dict(self._incarnations), self._sessions_max, False
         for peer in sorted(self.peers):
             for kind in ("log", "state"):
-                self.world.disks[new.names[peer], kind] = self.world.disks[self.names[peer], kind].copy()
+                self._world._disks[new.names[peer], kind] = self._world._disks[self.names[peer], kind].copy()
             new.start(peer)
         return new
 
     def _start(self, peer: int, *, new: bool = False) -> None:
-        world, name = self.world, self.names[peer]
-        host = world.host(name)
-        machine = self.machine()
-        log_disk, fresh = world.disk(name, "log", LOG_TABLES)
+        world, name = self._world, self.names[peer]
+        host = world._host(name)
+        machine = self._machine()
+        log_disk, fresh = world._disk(name, "log", LOG_TABLES)
         if fresh and name in self._made and not new:
             raise CannotOpen(f"{name} was made before and its directory is empty: it may not vote")
         self._made.add(name)
-        state_disk, empty = world.disk(name, "state", state_tables(machine.tables))
+        state_disk, empty = world._disk(name, "state", state_tables(machine.tables))
         if fresh:
-            self._fill_log(log_disk, peer, forming=new or self.forming)
-        if empty or peer in self.damaged:
+            self._fill_log(log_disk, peer, forming=new or self._forms_itself)
+        if empty or peer in self._damaged:
             state_disk = self._empty_state(peer, machine)
 
         fatal = partial(self._die, peer)
-        clock = world.clock(name)
-        log = world.writer(host, "log", log_disk, fatal)
+        clock = world._clock(name)
+        log = world._writer(host, "log", log_disk, fatal)
         initial, state_disk = self._recovered(peer, machine, log.engine, state_disk)
-        state = world.writer(host, "state", state_disk, fatal)
-        rsm = Rsm(machine, state, sessions_max=self.sessions_max)
+        state = world._writer(host, "state", state_disk, fatal)
+        rsm = Rsm(machine, state, sessions_max=self._sessions_max)
         rng = world.rng("election", name, initial.boot)
-        make = world.watch.core_of(self.gid, log_disk, clock) if world.watch and self._watched else RaftCore
-        core = make(peer, self.config, initial, rng, clock())
-        transport = world.net.transport(host, self.gid, self.names)
+        make = world._watch.core_of(self._gid, log_disk, clock) if world._watch and self._watched else RaftCore
+        core = make(peer, self._config, initial, rng, clock())
+        transport = world.net.transport(host, self._gid, self.names)
         node = SimNode(
             world,
             host,
@@ -255,52 +257,52 @@ class SimGroup:
             rsm,
             log,
             transport,
-            incarnation=self.incarnations[peer],
+            incarnation=self._incarnations[peer],
             clock=clock,
-            wall_ms=partial(world.wall_ms, name),
+            wall_ms=partial(world._wall_ms, name),
             fatal=fatal,
-            limits=self.limits,
-            lease_reads=self.lease_reads,
-            compare=self.compare,
+            limits=self._limits,
+            lease_reads=self._lease_reads,
+            compare=self._compare,
         )
-        transport.listen(peer, node.at_once(node.deliver) if world.turns_at_once else node.deliver)
+        transport.listen(peer, node.at_once(node.deliver) if world._turns_at_once else node.deliver)
         forming = self._forming(host, node, initial)
         server = None
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self.names.get)
-            turn = node.at_once(server.on_requests, alone=True) if world.turns_at_once else server.on_requests
-            host.serve(self.gid, Gate(self._guarded(_tells_disk_ids(forming, turn), fatal), needs_of(self.gid)))
+            turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
+            host.serve(self._gid, Gate(self._guarded(_tells_disk_ids(forming, turn), fatal), needs_of(self._gid)))
         else:
-            host.serve(self.gid, self._guarded(partial(answer_commands, node), fatal))
+            host.serve(self._gid, self._guarded(partial(answer_commands, node), fatal))
         host.resume_request = self._guarded(lambda again: again(), fatal)
         alive = SimPeer(host, node, machine, server, log, state, trio.CancelScope(), fatal)
         alive.tasks += [] if forming.disk_ids.formed else [forming.run]
         alive.tasks += [] if server is None else [server.watchers.run]
         self.peers[peer] = alive
-        world.nursery.start_soon(self._run, alive)
-        if self.service is not None:
-            self.service(self, peer, alive)
+        world._nursery.start_soon(self._run, alive)
+        if self._service is not None:
+            self._service(self, peer, alive)
 
     def _die(self, peer: int, error: BaseException) -> None:
         if isinstance(error, CorruptRecord):
-            self.damaged.add(peer)
-        self.died.append((peer, error))
+            self._damaged.add(peer)
+        self._died.append((peer, error))
         self.crash(peer)
 
     def _fill_log(self, disk: MemoryDisk, peer: int, *, forming: bool) -> None:
-        disk_id = self.world.rng("disk_id", self.names[peer], self.world.now()).getrandbits(32)
+        disk_id = self._world.rng("disk_id", self.names[peer], self._world.now()).getrandbits(32)
         with MemoryEngine(disk).write() as txn:
             if forming:
-                fill_log_forming(txn, self.membership, peer, disk_id)
+                fill_log_forming(txn, self._membership, peer, disk_id)
             else:
-                fill_log(txn, self.membership)
+                fill_log(txn, self._membership)
 
     def _forming(self, host: SimHost, node: Node, initial: InitialState) -> Formation:
-        rpc = self.world.net.rpc(host)
+        rpc = self._world.net.rpc(host)
 
         async def ask(peer: int) -> list[Any]:
             found: list[Any] = await rpc.call(
-                self.names[peer], Method.PEER_DISK_IDS, [], gid=self.gid, timeout_s=ANSWER_S
+                self.names[peer], Method.PEER_DISK_IDS, [], gid=self._gid, timeout_s=ANSWER_S
             )
             return found
 
@@ -312,28 +314,28 @@ class SimGroup:
         self, peer: int, machine: StateMachine, log: MemoryEngine, state: MemoryDisk
     ) -> tuple[InitialState, MemoryDisk]:
         """What the disks contain, and the disk of `state/`, which is a new one if the old one could not be used."""
-        now_ms = self.world.wall_ms(self.names[peer])
+        now_ms = self._world._wall_ms(self.names[peer])
         try:
             initial = recover(log, MemoryEngine(state), now_ms)
         except StateLost as lost:
-            self.repaired.append((peer, str(lost)))
+            self._repaired.append((peer, str(lost)))
             state = self._empty_state(peer, machine)
             initial = recover(log, MemoryEngine(state), now_ms)
-        self.repaired += [(peer, note) for note in initial.repaired]
+        self._repaired += [(peer, note) for note in initial.repaired]
         return initial, state
 
-    async def replace(self, peer: int, within_s: float = 20.0) -> bool:
+    async def _replace(self, peer: int, within_s: float = 20.0) -> bool:
         """Lose the disks of a peer, let its group admit a replacement, and start that one. Returns False if that
         takes too long. Then the peer stays down."""
-        world, name = self.world, self.names[peer]
+        world, name = self._world, self.names[peer]
         self.crash(peer)
-        for place in [place for place in world.disks if place[0] == name]:
-            del world.disks[place]
+        for place in [place for place in world._disks if place[0] == name]:
+            del world._disks[place]
         with trio.move_on_after(within_s):
             while True:
                 for leader in self.leaders():
-                    self.incarnations[peer] += 1
-                    at = await admit_replacement(self.peers[leader].node, peer, self.incarnations[peer], 2.0)
+                    self._incarnations[peer] += 1
+                    at = await admit_replacement(self.peers[leader].node, peer, self._incarnations[peer], 2.0)
                     if isinstance(at, LogId):
                         self._succeed(peer, at)
                         return True
@@ -341,20 +343,20 @@ class SimGroup:
         return False
 
     def _succeed(self, peer: int, at: LogId) -> None:
-        world, name, machine = self.world, self.names[peer], self.machine()
-        log_disk, _ = world.disk(name, "log", LOG_TABLES)
+        world, name, machine = self._world, self.names[peer], self._machine()
+        log_disk, _ = world._disk(name, "log", LOG_TABLES)
         with MemoryEngine(log_disk).write() as txn:
             fill_log_recovering(txn, at)
-        world.disk(name, "state", state_tables(machine.tables))
+        world._disk(name, "state", state_tables(machine.tables))
         self._empty_state(peer, machine)
-        if world.watch is not None:
-            world.watch.forget(self.gid, peer)
+        if world._watch is not None:
+            world._watch.forget(self._gid, peer)
         self.start(peer)
 
     def _empty_state(self, peer: int, machine: StateMachine) -> MemoryDisk:
         """Replace a `state/` that cannot be used by an empty one."""
-        self.damaged.discard(peer)
-        disk = self.world.disks[self.names[peer], "state"] = MemoryDisk(state_tables(machine.tables))
+        self._damaged.discard(peer)
+        disk = self._world._disks[self.names[peer], "state"] = MemoryDisk(state_tables(machine.tables))
         with MemoryEngine(disk).write() as txn:
             fill_state(txn)
         return disk
@@ -384,11 +386,11 @@ class SimGroup:
         """Crash these peers, or without arguments all. What was not on disk is lost. Raises `ValueError` for a peer that the
         group does not have."""
         if strangers := set(peers) - set(self.names):
-            raise ValueError(f"group {self.gid} has no peer {min(strangers, key=str)!r}; it has {sorted(self.names)}")
+            raise ValueError(f"group {self._gid} has no peer {min(strangers, key=str)!r}; it has {sorted(self.names)}")
         for peer in peers or tuple(self.peers):
             alive = self.peers.pop(peer, None)
             if alive is not None:
-                self.world.trace.add("crash", self.world.now(), self.names[peer], self.names[peer])
+                self._world._trace.add("crash", self._world.now(), self.names[peer], self.names[peer])
                 alive.crash()
 
     def pause(self, *peers: int) -> None:
@@ -417,7 +419,7 @@ class SimGroup:
         """Wait until a majority follows a leader, and return its number."""
         with trio.fail_after(within_s):
             while (leader := self._followed()) is None:
-                await self.world.until(lambda: self._followed() is not None, 0.02)
+                await self._world._until(lambda: self._followed() is not None, 0.02)
         return leader
 
     def _followed(self) -> int | None:
@@ -426,7 +428,7 @@ class SimGroup:
             return None
         term, leader = max(claims)
         followers = sum(p.node.core.state.term == term for p in self.peers.values())
-        return leader if followers >= self.membership.quorum else None
+        return leader if followers >= self._membership.quorum else None
 
 
 def start_group(

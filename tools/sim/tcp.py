@@ -48,7 +48,7 @@ class TcpHost(SimHost):
 
     def run(self, program: Callable[[], Awaitable[Any]]) -> None:
         """Run a program there until the host dies."""
-        self.machine.world.spawn(self._run, program)
+        self.machine._world._spawn(self._run, program)
 
     async def _run(self, program: Callable[[], Awaitable[Any]]) -> None:
         with suppress(HostCrashed):
@@ -157,9 +157,9 @@ class TcpNetwork(SimNetwork):
         super().__init__(rng, conditions)
         self.pump = trio.sleep_forever  # the wire has one
         self.wire = wire
-        wire.trace.log = lambda *event: self.on_event(*event)
+        wire._trace.log = lambda *event: self.on_event(*event)
         wire.net.reaches = lambda source, target: self.reaches(source.name, target.name)  # type: ignore[method-assign]
-        wire.net.between = self._between  # type: ignore[method-assign]
+        wire.net._between = self._between  # type: ignore[method-assign]
 
     def _between(self, source: Host, target: Host) -> LinkConditions:
         return LOOPBACK if source is target else _link(self.conditions_of(source.name, target.name))

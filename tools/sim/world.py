@@ -39,24 +39,24 @@ class SimWorld:
 
     def __init__(self, seed: int, nursery: trio.Nursery, net: SimNetwork, disk: DiskConditions) -> None:
         self.seed = seed
-        self.nursery = nursery
-        self.trace = Trace()
+        self._nursery = nursery
+        self._trace = Trace()
         self.net = net
-        self.net.on_event = self.trace.add
-        self.disk_conditions = disk
-        self.disks: dict[tuple[str, str], MemoryDisk] = {}
-        self.clocks: dict[str, Callable[[], float]] = {}
+        self.net.on_event = self._trace.add
+        self._disk_conditions = disk
+        self._disks: dict[tuple[str, str], MemoryDisk] = {}
+        self._clocks: dict[str, Callable[[], float]] = {}
         """The monotonic clocks of hosts whose clock runs too fast or too slow."""
         self.wall_offsets_s: dict[str, float] = {}
-        """By how much the wall clocks of hosts are wrong. They also drift like the monotonic clocks."""
+        """By how much the wall clocks of hosts are wrong, by their names. They also drift like the monotonic clocks."""
         self.now: Callable[[], float] = self.net.clock.current_time
         """The virtual time in seconds. This is the clock's own method, because it is called very often."""
-        self.turns_at_once = False
+        self._turns_at_once = False
         """Whether a peer processes each message as soon as it arrives, like a real peer. Otherwise it first collects
         all messages that arrive at the same time."""
-        self.watch: Watch | None = None
+        self._watch: Watch | None = None
         """Checks each step of each peer that starts from now on."""
-        self.story: list[tuple[float, str]] = []
+        self._story: list[tuple[float, str]] = []
         """The notes, with their times."""
         self._boots: dict[str, int] = {}
         nursery.start_soon(self.net.pump)
@@ -67,9 +67,9 @@ class SimWorld:
 
     def note(self, text: str) -> None:
         """Add a line to the report of the test, which is shown if the test fails."""
-        self.story.append((self.now(), text))
+        self._story.append((self.now(), text))
 
-    async def until(self, holds: Callable[[], bool], every_s: float) -> None:
+    async def _until(self, holds: Callable[[], bool], every_s: float) -> None:
         """Wait until `holds()` is true, and check it every `every_s` seconds. This needs no task that runs each time,
         which made a seed a third faster than `trio.sleep` in a loop."""
         task, waits = trio.lowlevel.current_task(), True
@@ -103,29 +103,31 @@ class SimWorld:
             for source, target in links:
                 self.net.unblock(source, target)
 
-    def clock(self, name: str) -> Callable[[], float]:
+    def _clock(self, name: str) -> Callable[[], float]:
         """The monotonic clock of a host."""
-        return self.clocks.get(name, self.now)
+        return self._clocks.get(name, self.now)
 
-    def wall_ms(self, name: str) -> int:
+    def _wall_ms(self, name: str) -> int:
         """Wall time as a host sees it, which may be any time since 1970."""
-        return max(0, WALL_MS + int((self.clock(name)() + self.wall_offsets_s.get(name, 0.0)) * 1000))
+        return max(0, WALL_MS + int((self._clock(name)() + self.wall_offsets_s.get(name, 0.0)) * 1000))
 
-    def host(self, name: str) -> SimHost:
+    def _host(self, name: str) -> SimHost:
         """Start a host with this name. An older host of the same name is gone."""
         self._boots[name] = self._boots.get(name, 0) + 1
-        self.trace.add("start", self.now(), name, name)
+        self._trace.add("start", self.now(), name, name)
         return self.net.host(name)
 
-    def disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
+    def _disk(self, name: str, kind: str, tables: tuple[str, ...]) -> tuple[MemoryDisk, bool]:
         """The disk of a host, and whether it is new. A disk survives its host."""
-        known = self.disks.get((name, kind))
+        known = self._disks.get((name, kind))
         if known is not None:
             return known, False
-        disk = self.disks[name, kind] = MemoryDisk(tables)
+        disk = self._disks[name, kind] = MemoryDisk(tables)
         return disk, True
 
-    def writer(self, host: SimHost, kind: str, disk: MemoryDisk, on_fatal: Callable[[BaseException], Any]) -> SimWriter:
+    def _writer(
+        self, host: SimHost, kind: str, disk: MemoryDisk, on_fatal: Callable[[BaseException], Any]
+    ) -> SimWriter:
         """A writer for this disk, for as long as the host lives."""
         rng = self.rng("disk", host.name, kind, self._boots[host.name])
         return SimWriter(
@@ -133,9 +135,9 @@ class SimWorld:
             self.net.later,
             rng,
             on_fatal,
-            self.disk_conditions,
+            self._disk_conditions,
             hold=host.hold,
-            on_commit=lambda: self.trace.add("commit", self.now(), host.name, kind),
+            on_commit=lambda: self._trace.add("commit", self.now(), host.name, kind),
         )
 
 
@@ -176,12 +178,13 @@ def simulate(
 
 
 class Simulation:
-    """Runs worlds from one seed, for a test. The fixture `shardkv_sim` is one."""
+    """Runs worlds from one seed, for a test. The fixture `shardkv_sim` is one. A run fails after `limit_s` virtual
+    seconds."""
 
     def __init__(self, seed: int, limit_s: float) -> None:
         self.seed = seed
         self.limit_s = limit_s
-        self.world: SimWorld | None = None
+        self._world: SimWorld | None = None
         self._ended_s = 0.0
 
     def __call__(
@@ -204,8 +207,8 @@ class Simulation:
 
         async def watched(world: SimWorld) -> T:
             __tracebackhide__ = True
-            self.world = world
-            world.watch = Watch()
+            self._world = world
+            world._watch = Watch()
             try:
                 return await body(world)
             finally:
@@ -221,11 +224,11 @@ class Simulation:
             error = errors[0] if len(errors) == 1 else group
         raise error
 
-    def story(self) -> list[str]:
+    def _story(self) -> list[str]:
         """How far the last run came, and its last notes. Equal traces mean equal runs."""
-        if self.world is None:
+        if self._world is None:
             return [f"seed {self.seed}: no simulation was run"]
-        trace, notes = self.world.trace, self.world.story
+        trace, notes = self._world._trace, self._world._story
         left_out = [f"... {len(notes) - NOTES_SHOWN} lines before"] if len(notes) > NOTES_SHOWN else []
         return [
             *left_out,

@@ -60,7 +60,7 @@ class HostDeadlines(Deadlines):
 
     def _push(self, deadline: float, scope: CancelScope, host: Host | None) -> None:
         self._number += 1
-        at = deadline if host is None or host.speed is None else host.speed.world(deadline)
+        at = deadline if host is None or host._speed is None else host._speed.world(deadline)
         heappush(self._heap, (at, self._number, scope, deadline, host))
 
     def add(self, deadline: float, cancel_scope: CancelScope) -> None:
@@ -100,14 +100,14 @@ class HostDeadlines(Deadlines):
 
 def set_speed(world: World, host: Host, speed: float) -> None:
     """From now on all clocks of the host run at this speed. Call it while the world runs."""
-    runner, clock = GLOBAL_RUN_CONTEXT.runner, world.clock
+    runner, clock = GLOBAL_RUN_CONTEXT.runner, world._clock
     if not isinstance(runner.deadlines, HostDeadlines):
         runner.deadlines = HostDeadlines(runner.deadlines)
 
         def current_time() -> float:
             asking = HOST.get()
-            return clock.now if asking is None or asking.speed is None else asking.speed.own(clock.now)
+            return clock.now if asking is None or asking._speed is None else asking._speed.own(clock.now)
 
         clock.current_time = current_time  # type: ignore[method-assign]
-    host.speed = Speed(clock.now, host.monotonic_s(), speed)
+    host._speed = Speed(clock.now, host._monotonic_s(), speed)
     runner.deadlines.speed_changed(host)

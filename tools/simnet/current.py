@@ -59,5 +59,5 @@ def refuse(what: str, instead: str) -> NotSimulated:
     """The error for something that cannot be simulated. It also ends the world, for the program may catch it."""
     error = NotSimulated(f"{what} is not possible in a simulated world: {instead}")
     if playing.world is not None:
-        playing.world.fail(error)
+        playing.world._fail(error)
     return error

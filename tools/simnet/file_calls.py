@@ -42,26 +42,26 @@ def _place(path: Any, folder_fd: int | None = None) -> tuple[Folder, str] | None
         whole = (Path.cwd() if folder_fd is None else _open_path(folder_fd)) / os.fsdecode(path)
         where = str(whole.parent.resolve() / whole.name)
     world = playing.world
-    if world is None or world.folder is None or where.endswith(" (deleted)"):
+    if world is None or world._folder is None or where.endswith(" (deleted)"):
         return None
-    name, _, inside = where.removeprefix(f"{world.folder}/").partition("/")
+    name, _, inside = where.removeprefix(f"{world._folder}/").partition("/")
     host = world.net.hosts.get(name)
-    if host is None or host.disk is None:
+    if host is None or host._disk is None:
         return None
     this_host()
-    return host.disk, inside
+    return host._disk, inside
 
 
 def _settled(host: Host, *places: tuple[Folder, str] | None) -> None:
     """What the test itself does to the folders of its hosts is durable at once."""
     for place in places:
-        if place is not None and host is host.world.here:
+        if place is not None and host is host._world.here:
             place[0].settle(place[1])
 
 
 def _changed(host: Host, fd: int, place: tuple[Folder, str]) -> None:
     """The file's time is the host's."""
-    os.utime(fd, (host.wall_s(), host.wall_s()))
+    os.utime(fd, (host._wall_s(), host._wall_s()))
     _settled(host, place)
 
 
@@ -122,7 +122,7 @@ def _open(
         opened: Any = _real_open(file, mode, buffering, encoding, errors, newline, closefd, opener)
     else:
         if _place(file) is None and not isinstance(file, int) and opener is None:
-            host.written_elsewhere.add(os.fsdecode(file))
+            host._written_elsewhere.add(os.fsdecode(file))
         opened = raw = _File(file, mode.replace("b", "").replace("t", ""), closefd, opener)
         _resized(host, raw.fileno())
         if buffering != 0 or "b" not in mode:
@@ -131,8 +131,8 @@ def _open(
         if "b" not in mode:
             opened = io.TextIOWrapper(opened, encoding, errors, newline, line_buffering=buffering == 1)
             opened.mode = mode
-    if host is not host.world.here:
-        host.open_files.add(opened)
+    if host is not host._world.here:
+        host._open_files.add(opened)
     return opened
 
 
@@ -278,19 +278,19 @@ _real_symlink = os.symlink
 @stands_for(os.chdir)
 def _chdir(host: Host, path: Any) -> None:
     _real_chdir(path)
-    host.current_folder = str(Path.cwd())
+    host._current_folder = str(Path.cwd())
 
 
 def enter(host: Host) -> None:
     """From now on relative paths are those of this host."""
     with suppress(OSError):
-        _real_chdir(host.current_folder)
+        _real_chdir(host._current_folder)
 
 
 @stands_for(os.sync)
 def _sync(host: Host) -> None:
-    if host.disk is not None:
-        host.disk.sync_all()
+    if host._disk is not None:
+        host._disk.sync_all()
 
 
 stands_for(os.listdir)(lambda host, *args, real=os.listdir: sorted(real(*args)))

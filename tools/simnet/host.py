@@ -81,30 +81,30 @@ class Host:
     """
 
     def __init__(self, world: World, name: str, addresses: tuple[str, ...]) -> None:
-        self.world = world
+        self._world = world
         self.name = name
-        self.number = len(world.net.hosts)
+        self._number = len(world.net.hosts)
         self.addresses = addresses
-        self.net = world.net
-        self.rng = world.rng("host", name)
+        self._net = world.net
+        self._rng = world.rng("host", name)
         self.up = False
         """It has power: its system answers packets, also while no program runs."""
-        self.running = False
+        self._running = False
         self.paused = False
-        self.states: list[tuple[float, str]] = []
+        self._states: list[tuple[float, str]] = []
         """What it became when, for people: "up", "killed", "off" or "paused"."""
-        self.ends: dict[End, None] = {}
-        self.speed: Speed | None = None
+        self._ends: dict[End, None] = {}
+        self._speed: Speed | None = None
         """Its clocks, if they do not run as fast as the world's."""
-        self.in_thread = False
+        self._in_thread = False
         """A function runs that the program gave to `trio.to_thread.run_sync`."""
-        self.asleep_s = 0.0
+        self._asleep_s = 0.0
         """How far a function in `trio.to_thread.run_sync` has slept ahead of the world."""
-        self.disk: Folder | None = None
+        self._disk: Folder | None = None
         """Its files. Only the test's own host has none: it uses the real ones."""
-        self.current_folder = ""
-        self.open_files: WeakSet[Any] = WeakSet()
-        self.written_elsewhere: set[str] = set()
+        self._current_folder = ""
+        self._open_files: WeakSet[Any] = WeakSet()
+        self._written_elsewhere: set[str] = set()
         """Files that its programs have written outside of its folder."""
         self._programs: list[Callable[[], Awaitable[Any]]] = []
         self._claims: dict[tuple[str, int], list[Claim]] = {}
@@ -125,29 +125,29 @@ class Host:
     @property
     def folder(self) -> Path:
         """Its files, in a real folder. Its programs start there: relative paths are in it."""
-        assert self.disk is not None, "the test itself uses the real files"
-        return self.disk.path
+        assert self._disk is not None, "the test itself uses the real files"
+        return self._disk.path
 
-    def add_disk(self, path: Path) -> None:
+    def _add_disk(self, path: Path) -> None:
         """Keep its files there."""
-        self.disk = Folder(path)
-        self.current_folder = str(path)
+        self._disk = Folder(path)
+        self._current_folder = str(path)
 
     # --- programs ----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the programs that were given to `World.host` and `add`, and the machine if it is off. Nothing, if they
         run."""
-        if not self.running:
-            self.up = self.running = True
+        if not self._running:
+            self.up = self._running = True
             self._ready = trio.Event()
             self._becomes("up", "starts")
             self._life += 1
-            self._in_context(self.world.spawn, self._live, self._life)
+            self._in_context(self._world._spawn, self._live, self._life)
 
-    def adopt(self, nursery: trio.Nursery) -> None:
+    def _adopt(self, nursery: trio.Nursery) -> None:
         """This is the host of the test itself, whose tasks Trio keeps without our help. It cannot go down."""
-        self.up = self.running = True
+        self.up = self._running = True
         self._nursery = nursery
         self._ready.set()
 
@@ -195,7 +195,7 @@ class Host:
 
     async def _live(self, life: int) -> None:
         """The root of all tasks of the host, from a start to the next crash."""
-        if life != self._life or not self.running:
+        if life != self._life or not self._running:
             return  # it was down again before this task had its first turn
         self._root = trio.lowlevel.current_task()
         if self.paused:
@@ -210,16 +210,16 @@ class Host:
     # --- what can happen to it ---------------------------------------------------------------------------------------
 
     def _becomes(self, state: str, text: str) -> None:
-        self.states.append((self.world.now(), state))
-        self.world.note(f"{self.name} {text}")
+        self._states.append((self._world.now(), state))
+        self._world.note(f"{self.name} {text}")
 
     def kill(self) -> None:
         """Kill its processes, as `kill -9` does: they end at once. The system closes their connections and refuses new ones,
         so the other sides soon know."""
-        if self.running:
+        if self._running:
             self._becomes("killed", "is killed")
             claims = self._end()
-            for end in list(self.ends):
+            for end in list(self._ends):
                 end.close()
             for claim in claims:
                 if claim.user is not None:
@@ -232,36 +232,36 @@ class Host:
         if self.up:
             self._becomes("off", "crashes")
             claims = self._end()
-            for end in self.ends:
+            for end in self._ends:
                 end.vanish()
             for claim in claims:
                 if isinstance(claim.user, UdpPort):
                     claim.user.close()
-            self.ends.clear()
+            self._ends.clear()
             self._busy_ports.clear()
             self.up = False
-            if files := sorted(file for file in self.written_elsewhere if not file.startswith("/dev/")):
-                self.written_elsewhere.clear()
+            if files := sorted(file for file in self._written_elsewhere if not file.startswith("/dev/")):
+                self._written_elsewhere.clear()
                 text = f"{self.name} has written to {files[0]}, outside of its folder: a crash loses nothing there"
                 warnings.warn(text, stacklevel=2)
-            if self.disk is not None:
-                changed = self.disk.crash(self.name, self.world.rng("disk", self.name, self.world.now()))
+            if self._disk is not None:
+                changed = self._disk.crash(self.name, self._world.rng("disk", self.name, self._world.now()))
                 if changed:
-                    self.world.note(f"{self.name} had not synced everything: {', '.join(changed)}")
+                    self._world.note(f"{self.name} had not synced everything: {', '.join(changed)}")
 
     def _end(self) -> list[Claim]:
         """End its programs. Returns the ports that they had."""
-        assert self is not self.world.here, "the host of the test itself cannot go down"
-        self.running = self.paused = False
+        assert self is not self._world.here, "the host of the test itself cannot go down"
+        self._running = self.paused = False
         claims = [claim for claims in self._claims.values() for claim in claims]
         self._claims.clear()
-        self.end_tasks(self.world.spawn)
-        close_files(self.open_files, flush=False)
-        self.current_folder = str(self.folder)
-        self.world.clock.at_host = None
+        self._end_tasks(self._world._spawn)
+        close_files(self._open_files, flush=False)
+        self._current_folder = str(self.folder)
+        self._world._clock.at_host = None
         return claims
 
-    def end_tasks(self, start: Callable[..., None]) -> None:
+    def _end_tasks(self, start: Callable[..., None]) -> None:
         """End its tasks. `start` starts the task that does it."""
         root, self._root, self._nursery = self._root, None, None
         if root is not None:
@@ -275,8 +275,8 @@ class Host:
 
     def pause(self) -> None:
         """Stop its processes, as SIGSTOP does. The system still accepts connections and data for them."""
-        assert self is not self.world.here, "the host of the test itself cannot be paused"
-        if self.running and not self.paused:
+        assert self is not self._world.here, "the host of the test itself cannot be paused"
+        if self._running and not self.paused:
             self._becomes("paused", "is paused")
             self.paused = True
             if self._root is not None:
@@ -292,48 +292,48 @@ class Host:
 
     # --- clocks --------------------------------------------------------------------------------------------------------
 
-    def monotonic_s(self) -> float:
+    def _monotonic_s(self) -> float:
         """What `time.monotonic` says there."""
-        now = self.world.clock.now
-        return (now if self.speed is None else self.speed.own(now)) + self.asleep_s
+        now = self._world._clock.now
+        return (now if self._speed is None else self._speed.own(now)) + self._asleep_s
 
-    def wall_s(self) -> float:
+    def _wall_s(self) -> float:
         """What `time.time` says there."""
-        return WALL_S + self._wall_offset_s + self.monotonic_s()
+        return WALL_S + self._wall_offset_s + self._monotonic_s()
 
     def set_clock(self, *, ahead_s: float = 0.0, speed: float = 1.0) -> None:
         """Set its wall clock to the right time plus `ahead_s`, which may be negative. From now on all its clocks run at this
         speed, time-outs too: with 1.1, ten seconds last only nine."""
-        now = self.world.clock.now
-        if speed != 1.0 or self.speed is not None:
-            set_speed(self.world, self, speed)
-        self._wall_offset_s = now + ahead_s - self.monotonic_s()
+        now = self._world._clock.now
+        if speed != 1.0 or self._speed is not None:
+            set_speed(self._world, self, speed)
+        self._wall_offset_s = now + ahead_s - self._monotonic_s()
         wrong = [f"{abs(ahead_s):g} s {'ahead' if ahead_s > 0 else 'behind'}"] if ahead_s else []
         wrong += [f"too {'fast' if speed > 1 else 'slow'} by {abs(speed - 1):.1%}"] if speed != 1.0 else []
-        self.world.note(f"the clock of {self.name} is {' and '.join(wrong) or 'right'}")
+        self._world.note(f"the clock of {self.name} is {' and '.join(wrong) or 'right'}")
 
     # --- ports -----------------------------------------------------------------------------------------------------------
 
-    def claim(self, protocol: str, address: Address, options: Options, *, both: bool = False) -> Claim:
+    def _claim(self, protocol: str, address: Address, options: Options, *, both: bool = False) -> Claim:
         """Bind a port; port 0 stands for any that is free. Raises `OSError`."""
         ip, port = address
         if ip not in ANYWHERE and ip not in self.addresses and ip != "::1" and not ip.startswith("127."):
             fail(errno.EADDRNOTAVAIL)
         port = port or self._free_port(protocol)
         claim = Claim((ip, port), options, both)
-        self.check(protocol, claim)
+        self._check(protocol, claim)
         if protocol == "tcp" and not options.get((socket.SOL_SOCKET, socket.SO_REUSEADDR)) and self._is_busy(port):
             fail(errno.EADDRINUSE)
         self._claims.setdefault((protocol, port), []).append(claim)
         return claim
 
-    def check(self, protocol: str, claim: Claim) -> None:
+    def _check(self, protocol: str, claim: Claim) -> None:
         """Raise `OSError` if another socket has the port."""
         for other in self._claims.get((protocol, claim.address[1]), ()):
             if other is not claim and other.overlaps(claim) and not other.shares(claim):
                 fail(errno.EADDRINUSE)
 
-    def release(self, protocol: str, claim: Claim) -> None:
+    def _release(self, protocol: str, claim: Claim) -> None:
         """The socket is closed."""
         claims = self._claims.get((protocol, claim.address[1]), [])
         if claim in claims:
@@ -346,35 +346,35 @@ class Host:
             if not self._claims.get((protocol, port)):
                 return port
 
-    def free_tcp_port(self) -> int:
+    def _free_tcp_port(self) -> int:
         """A port for the near end of a connection."""
         return self._free_port("tcp")
 
-    def keep_port_busy(self, port: int) -> None:
+    def _keep_port_busy(self, port: int) -> None:
         """This side has ended a connection."""
-        self._busy_ports[port] = self.world.clock.now + TIME_WAIT_S
+        self._busy_ports[port] = self._world._clock.now + TIME_WAIT_S
 
     def _is_busy(self, port: int) -> bool:
-        if self._busy_ports.get(port, 0.0) > self.world.clock.now:
+        if self._busy_ports.get(port, 0.0) > self._world._clock.now:
             return True
-        return any(end.local[1] == port for end in self.ends)
+        return any(end.local[1] == port for end in self._ends)
 
     def _at(self, protocol: str, address: Address) -> list[Claim]:
         claims = [claim for claim in self._claims.get((protocol, address[1]), ()) if claim.covers(address[0])]
         exact = [claim for claim in claims if claim.address[0] == address[0]]
         return exact or claims
 
-    def listener_at(self, address: Address) -> Listener | None:
+    def _listener_at(self, address: Address) -> Listener | None:
         """Who gets a connection to an address; one of several by chance (SO_REUSEPORT)."""
         found = [claim.user for claim in self._at("tcp", address) if isinstance(claim.user, Listener)]
-        return found[0] if len(found) == 1 else self.rng.choice(found) if found else None
+        return found[0] if len(found) == 1 else self._rng.choice(found) if found else None
 
-    def udp_port_at(self, address: Address) -> UdpPort | None:
+    def _udp_port_at(self, address: Address) -> UdpPort | None:
         """Who gets a datagram to an address."""
         found = [claim.user for claim in self._at("udp", address) if isinstance(claim.user, UdpPort)]
         return found[-1] if found else None
 
-    def address_towards(self, target: str) -> str:
+    def _address_towards(self, target: str) -> str:
         """The IP address that another host sees when this one talks to `target`."""
         if target.startswith("127.") or target in ("::1", *ANYWHERE):
             return "::1" if ":" in target else "127.0.0.1"

@@ -81,7 +81,7 @@ class Names(trio.abc.HostnameResolver):
 
     def name_of(self, address: Any, flags: int = 0) -> tuple[str, str]:
         """As `socket.getnameinfo`."""
-        host = self.net.host_at(address[0], this_host())
+        host = self.net._host_at(address[0], this_host())
         return (address[0] if flags & socket.NI_NUMERICHOST else host.name), str(address[1])
 
     async def getaddrinfo(
@@ -89,7 +89,7 @@ class Names(trio.abc.HostnameResolver):
     ) -> Any:
         """See `trio.abc.HostnameResolver`. Takes as long as a question to another host and its answer."""
         here = this_host()
-        await trio.sleep(self.net.delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
+        await trio.sleep(self.net._delay(here, here) if host == b"localhost" else 2 * self.net.conditions.latency_s[0])
         return self.find(host, port, family, type, proto, flags)
 
     async def getnameinfo(self, sockaddr: Any, flags: int) -> tuple[str, str]:

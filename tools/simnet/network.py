@@ -63,9 +63,9 @@ class Network:
         self.conditions = conditions
         self.links: dict[Link, LinkConditions] = {}
         self.hosts: dict[str, Host] = {}
-        self.rng = rng
-        self.clock = clock
-        self.trace = trace
+        self._rng = rng
+        self._clock = clock
+        self._trace = trace
         self._note = note
         self._addresses: dict[str, Host] = {}
         self._blocked: set[Link] = set()
@@ -125,32 +125,32 @@ class Network:
         """Whether a packet may pass now, as far as cuts go."""
         return not self._blocked or (source.name, target.name) not in self._blocked
 
-    def between(self, source: Host, target: Host) -> LinkConditions:
+    def _between(self, source: Host, target: Host) -> LinkConditions:
         """What holds in one direction."""
         if source is target:
             return LOOPBACK
         return self.links.get((source.name, target.name), self.conditions) if self.links else self.conditions
 
-    def delay(self, source: Host, target: Host, size: int = 0) -> float:
+    def _delay(self, source: Host, target: Host, size: int = 0) -> float:
         """How long a packet of this size takes that is sent now."""
-        conditions = self.between(source, target)
+        conditions = self._between(source, target)
         shortest, longest = conditions.latency_s
-        taken = shortest + (longest - shortest) * self.rng.random()
+        taken = shortest + (longest - shortest) * self._rng.random()
         if conditions.bytes_per_s != float("inf"):
-            key, now = (source.name, target.name), self.clock.now
+            key, now = (source.name, target.name), self._clock.now
             free = max(now, self._busy_until.get(key, 0.0)) + size / conditions.bytes_per_s
             self._busy_until[key] = free
             taken += free - now
         return taken
 
-    def loses(self, source: Host, target: Host) -> bool:
+    def _loses(self, source: Host, target: Host) -> bool:
         """Whether this packet gets lost by chance."""
-        loss = self.between(source, target).loss
-        return loss > 0.0 and self.rng.random() < loss
+        loss = self._between(source, target).loss
+        return loss > 0.0 and self._rng.random() < loss
 
     # --- addresses ---------------------------------------------------------------------------------------------------
 
-    def add(self, host: Host) -> None:
+    def _add(self, host: Host) -> None:
         """A new host with its addresses."""
         self.hosts[host.name] = host
         for address in host.addresses:
@@ -158,7 +158,7 @@ class Network:
                 raise ValueError(f"{self._addresses[address].name} has the address {address} already")
             self._addresses[address] = host
 
-    def next_address(self) -> str:
+    def _next_address(self) -> str:
         """An IPv4 address that no host has."""
         number = len(self.hosts) + 1
         while True:
@@ -167,7 +167,7 @@ class Network:
                 return address
             number += 1
 
-    def host_at(self, address: str, seen_from: Host) -> Host:
+    def _host_at(self, address: str, seen_from: Host) -> Host:
         """Who has an IP address. Raises `OSError`."""
         if address in ("127.0.0.1", "::1", "0.0.0.0", "::") or address.startswith("127."):
             return seen_from

@@ -66,7 +66,7 @@ class Socket(RealSocket):
         self._claim: Claim | None = None
         self._timeout: float | None = None
         self._fd = next(_fds)
-        self.host.world.sockets[self._fd] = self
+        self.host._world._sockets[self._fd] = self
 
     # --- what it is ------------------------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class Socket(RealSocket):
             ip = ipaddress.ip_address(host.partition("%")[0])
         except ValueError:
             flags = socket.AI_PASSIVE if host == "" else 0
-            found = self.host.world.names.find(host or None, port, self._family, self._kind, 0, flags)
+            found = self.host._world._names.find(host or None, port, self._family, self._kind, 0, flags)
             return self.inward(found[0][4])
         if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped:
             ip = ip.ipv4_mapped
@@ -201,7 +201,7 @@ class Socket(RealSocket):
             fail(errno.EINVAL)
         inward = self.inward(address)
         both = inward[0] == "::" and not self.options.get((socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
-        self._claim = self.host.claim(self._protocol, inward, self.options, both=both)
+        self._claim = self.host._claim(self._protocol, inward, self.options, both=both)
         if isinstance(self.waits, UdpPort):
             self._claim.user = self.waits
             self.waits.local = self._claim.address
@@ -225,7 +225,7 @@ class Socket(RealSocket):
         claim = self._bind_anywhere()
         claim.user = self.waits = Listener(backlog, self.options)
         try:
-            self.host.check("tcp", claim)
+            self.host._check("tcp", claim)
         except OSError:
             claim.user, self.waits = None, _Unconnected()
             raise
@@ -257,8 +257,8 @@ class Socket(RealSocket):
         if remote[0] in ("0.0.0.0", "::"):
             remote = ("::1" if remote[0] == "::" else "127.0.0.1", remote[1])
         bound = self._claim.address if self._claim else ("0.0.0.0", 0)
-        ip = bound[0] if bound[0] not in ("0.0.0.0", "::") else self.host.address_towards(remote[0])
-        self.waits = End(self.host, (ip, bound[1] or self.host.free_tcp_port()), remote, self.options)
+        ip = bound[0] if bound[0] not in ("0.0.0.0", "::") else self.host._address_towards(remote[0])
+        self.waits = End(self.host, (ip, bound[1] or self.host._free_tcp_port()), remote, self.options)
         self.waits.dial()
         raise BlockingIOError(errno.EINPROGRESS, "Operation now in progress")
 
@@ -283,12 +283,12 @@ class Socket(RealSocket):
     def close(self) -> None:
         """See `socket.socket`."""
         if self._fd >= 0:
-            self.host.world.sockets.pop(self._fd, None)
+            self.host._world._sockets.pop(self._fd, None)
             self._fd = -1
             if isinstance(self.waits, End | Listener | UdpPort):
                 self.waits.close()
             if self._claim is not None:
-                self.host.release(self._protocol, self._claim)
+                self.host._release(self._protocol, self._claim)
 
     def detach(self) -> int:
         """See `socket.socket`. The number is of no use outside of the world."""
@@ -410,7 +410,7 @@ def socket_pair(family: int | None = None, type: int = socket.SOCK_STREAM, proto
     """`socket.socketpair`: two connected TCP sockets of one host."""
     one, two = Socket(type=type), Socket(type=type)
     host = this_host()
-    ends = [End(host, ("127.0.0.1", host.free_tcp_port()), ("127.0.0.1", 0), Options()) for _ in range(2)]
+    ends = [End(host, ("127.0.0.1", host._free_tcp_port()), ("127.0.0.1", 0), Options()) for _ in range(2)]
     for sock, end, other in ((one, ends[0], ends[1]), (two, ends[1], ends[0])):
         end.remote, end.peer, end.connected = other.local, other, True
         sock.waits, sock.options = end, end.options

@@ -65,15 +65,15 @@ def stands_for(real: Any) -> Callable[[OnHost], OnHost]:
 
 _clock: Any
 for _clock in (time.monotonic, time.perf_counter, time.process_time, time.thread_time):
-    stands_for(_clock)(lambda host: host.monotonic_s())
+    stands_for(_clock)(lambda host: host._monotonic_s())
 for _clock in (time.monotonic_ns, time.perf_counter_ns, time.process_time_ns, time.thread_time_ns):
-    stands_for(_clock)(lambda host: int(host.monotonic_s() * 1e9))
-stands_for(time.time)(lambda host: host.wall_s())
-stands_for(time.time_ns)(lambda host: int(host.wall_s() * 1e9))
+    stands_for(_clock)(lambda host: int(host._monotonic_s() * 1e9))
+stands_for(time.time)(lambda host: host._wall_s())
+stands_for(time.time_ns)(lambda host: int(host._wall_s() * 1e9))
 
 
 def _gettime(host: Host, clock: int) -> float:
-    return host.wall_s() if clock == time.CLOCK_REALTIME else host.monotonic_s()
+    return host._wall_s() if clock == time.CLOCK_REALTIME else host._monotonic_s()
 
 
 stands_for(time.clock_gettime)(_gettime)
@@ -81,17 +81,17 @@ stands_for(time.clock_gettime_ns)(lambda host, clock: int(_gettime(host, clock) 
 
 _localtime, _strftime, _asctime = time.localtime, time.strftime, time.asctime
 for _clock in (time.localtime, time.gmtime, time.ctime):
-    stands_for(_clock)(lambda host, s=None, real=_clock: real(host.wall_s() if s is None else s))
-stands_for(time.strftime)(lambda host, form, t=None: _strftime(form, t or _localtime(host.wall_s())))
-stands_for(time.asctime)(lambda host, t=None: _asctime(t or _localtime(host.wall_s())))
+    stands_for(_clock)(lambda host, s=None, real=_clock: real(host._wall_s() if s is None else s))
+stands_for(time.strftime)(lambda host, form, t=None: _strftime(form, t or _localtime(host._wall_s())))
+stands_for(time.asctime)(lambda host, t=None: _asctime(t or _localtime(host._wall_s())))
 
 
 @stands_for(time.sleep)
 def _sleep(host: Host, seconds: float) -> None:
     """In a function that Trio runs in a thread, the thread takes longer. Elsewhere it would stop the whole host."""
-    if not host.in_thread:
+    if not host._in_thread:
         raise refuse(f"time.sleep({seconds:g}) outside of a thread", "use trio.sleep")
-    host.asleep_s += seconds
+    host._asleep_s += seconds
 
 
 class _Facade(type):
@@ -119,7 +119,7 @@ class _DateTime(datetime.datetime, metaclass=_Facade):
     def now(cls, tz: datetime.tzinfo | None = None) -> Any:
         """See `datetime.datetime`."""
         host = host_or_none()
-        return real_datetime.now(tz) if host is None else real_datetime.fromtimestamp(host.wall_s(), tz)
+        return real_datetime.now(tz) if host is None else real_datetime.fromtimestamp(host._wall_s(), tz)
 
     @classmethod
     def utcnow(cls) -> Any:
@@ -148,10 +148,10 @@ REPLACED[id(datetime.date)] = (datetime.date, _Date)
 
 # --- chance --------------------------------------------------------------------------------------------------------------
 
-stands_for(os.urandom)(lambda host, size: host.rng.randbytes(size))
+stands_for(os.urandom)(lambda host, size: host._rng.randbytes(size))
 if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
-    stands_for(os.getrandom)(lambda host, size, flags=0: host.rng.randbytes(size))
-stands_for(uuid.getnode)(lambda host: host.number | 0x0200_0000_0000)
+    stands_for(os.getrandom)(lambda host, size, flags=0: host._rng.randbytes(size))
+stands_for(uuid.getnode)(lambda host: host._number | 0x0200_0000_0000)
 
 _real_seed = random.Random.seed
 
@@ -160,7 +160,7 @@ _real_seed = random.Random.seed
 def _seed(self: random.Random, a: Any = None, version: int = 2) -> None:
     host = host_or_none()
     if a is None and host is not None:
-        a = host.rng.getrandbits(256)
+        a = host._rng.getrandbits(256)
     _real_seed(self, a, version)
 
 
@@ -171,12 +171,12 @@ stands_for(random.seed)(lambda host, a=None, version=2: _seed(random._inst, a, v
 
 REPLACED[id(socket.socket)] = (socket.socket, Socket)
 stands_for(socket.socketpair)(lambda host, *args, **kwargs: socket_pair(*args, **kwargs))
-stands_for(socket.getaddrinfo)(lambda host, *args, **kwargs: host.world.names.find(*args, **kwargs))
-stands_for(socket.getnameinfo)(lambda host, address, flags: host.world.names.name_of(address, flags))
+stands_for(socket.getaddrinfo)(lambda host, *args, **kwargs: host._world._names.find(*args, **kwargs))
+stands_for(socket.getnameinfo)(lambda host, address, flags: host._world._names.name_of(address, flags))
 stands_for(socket.gethostname)(lambda host: host.name)
 stands_for(platform.node)(lambda host: host.name)
-stands_for(socket.gethostbyname)(lambda host, name: host.world.names.find(name, 0, socket.AF_INET)[0][4][0])
-stands_for(socket.gethostbyaddr)(lambda host, ip: (host.world.names.name_of((ip, 0))[0], [], [ip]))
+stands_for(socket.gethostbyname)(lambda host, name: host._world._names.find(name, 0, socket.AF_INET)[0][4][0])
+stands_for(socket.gethostbyaddr)(lambda host, ip: (host._world._names.name_of((ip, 0))[0], [], [ip]))
 
 
 @stands_for(trio.socket.from_stdlib_socket)
@@ -195,7 +195,7 @@ def _trio_socketpair(host: Host, *args: Any, **kwargs: Any) -> tuple[TrioSocket,
 
 def _socket_of(host: Host, sock: Any) -> Socket | None:
     """The simulated socket that is meant by itself or by its file descriptor."""
-    return host.world.sockets.get(sock if isinstance(sock, int) else sock.fileno())
+    return host._world._sockets.get(sock if isinstance(sock, int) else sock.fileno())
 
 
 def _waiting(real: Callable[..., Any], name: str) -> None:
@@ -216,7 +216,7 @@ def of_descriptor(real: Callable[..., Any], name: str) -> OnHost:
     def on_host(host: Host, fd: int, *args: Any) -> Any:
         if fd < FIRST_FD:
             return real(fd, *args)
-        found = host.world.sockets.get(fd)
+        found = host._world._sockets.get(fd)
         return getattr(found, name)(*args) if found else real(-1, *args)  # which raises the right error
 
     return stands_for(real)(on_host)
@@ -255,13 +255,13 @@ async def _run_sync(
         context = contextvars.copy_context()
         context.run(sniffio.current_async_library_cvar.set, None)
         library, sniffio.thread_local.name = sniffio.thread_local.name, None
-        host.in_thread = True
+        host._in_thread = True
         try:
             return context.run(sync_fn, *args)
         finally:
-            host.in_thread = False
+            host._in_thread = False
             sniffio.thread_local.name = library
-            slept_s, host.asleep_s = host.asleep_s, 0.0
+            slept_s, host._asleep_s = host._asleep_s, 0.0
             with trio.CancelScope(shield=not abandon_on_cancel):
                 await trio.sleep(slept_s)
     finally:
@@ -283,7 +283,7 @@ stands_for(trio.from_thread.check_cancelled)(lambda host: None)
 
 @stands_for(trio.testing.wait_all_tasks_blocked)
 async def _rest(host: Host, cushion: float = 0.0) -> None:
-    await host.world.clock.rest()
+    await host._world._clock.rest()
     if cushion:
         await trio.sleep(cushion)
 

@@ -91,7 +91,7 @@ class End(Waitable):
     def __init__(self, host: Host, local: Address, remote: Address, options: Options) -> None:
         super().__init__()
         self.host = host
-        self.net = host.net
+        self.net = host._net
         self.local = local
         self.remote = remote
         self.label = f"{host.name}:{local[1]}"
@@ -121,7 +121,7 @@ class End(Waitable):
         self._heard_at = 0.0
         self._probes = self._prober = 0
         """How many questions whether it is still there are unanswered; the number of the latest timer for them."""
-        host.ends[self] = None
+        host._ends[self] = None
 
     # --- connecting ------------------------------------------------------------------------------------------------
 
@@ -129,41 +129,41 @@ class End(Waitable):
         """Send the first packet. `connected` or `error` tells how it ended; the task that waits to write is woken."""
         if self.dead:
             return
-        target = self.net.host_at(self.remote[0], self.host)
-        arrives = self.net.delay(self.host, target)
-        self.net.clock.later(arrives, partial(self._knock, target, tries, arrives))
+        target = self.net._host_at(self.remote[0], self.host)
+        arrives = self.net._delay(self.host, target)
+        self.net._clock.later(arrives, partial(self._knock, target, tries, arrives))
 
     def _knock(self, target: Host, tries: int, took: float) -> None:
         """The first packet is there, if nothing was in its way. An answer that would be lost counts as a lost packet."""
         net = self.net
         if self.dead:
             return
-        listener = target.listener_at(self.remote) if target.up else None
+        listener = target._listener_at(self.remote) if target.up else None
         lost = not target.up or not net.reaches(self.host, target) or not net.reaches(target, self.host)
         full = listener is not None and len(listener.queue) >= listener.backlog
-        if lost or full or net.loses(self.host, target) or net.loses(target, self.host):
+        if lost or full or net._loses(self.host, target) or net._loses(target, self.host):
             pause = CONNECT_RETRY_S * 2 ** (tries - 1) - took
             again = partial(self.dial, tries + 1) if tries < CONNECT_TRIES else partial(self.fail, errno.ETIMEDOUT)
-            net.clock.later(max(pause, 0.0), again)
+            net._clock.later(max(pause, 0.0), again)
             return
-        back = net.delay(target, self.host)
+        back = net._delay(target, self.host)
         if listener is None:
-            net.trace.add("refused", net.clock.now, self.label, f"{target.name}:{self.remote[1]}")
-            net.clock.later(back, partial(self.fail, errno.ECONNREFUSED))
+            net._trace.add("refused", net._clock.now, self.label, f"{target.name}:{self.remote[1]}")
+            net._clock.later(back, partial(self.fail, errno.ECONNREFUSED))
             return
         peer = End(target, self.remote, self.local, Options(listener.options))
         peer.peer, self.peer = self, peer
         peer.connected = True
-        peer._due = peer._heard_at = net.clock.now + back
-        net.trace.add("connect", net.clock.now, self.label, peer.label)
+        peer._due = peer._heard_at = net._clock.now + back
+        net._trace.add("connect", net._clock.now, self.label, peer.label)
         listener.queue.append(peer)
         listener.wake_reader()
-        net.clock.later(back, self._answered)
+        net._clock.later(back, self._answered)
 
     def _answered(self) -> None:
         if not self.dead:
             self.connected = True
-            self._heard_at = self.net.clock.now
+            self._heard_at = self.net._clock.now
             self.keep_alive()
             self.wake_writer()
 
@@ -214,9 +214,9 @@ class End(Waitable):
     def _send_data(self, data: bytes) -> None:
         if data[:2] == b"\x16\x03" and not self._tls:
             self._tls = True
-        split = self.net.between(self.host, self._other.host).split
-        if split and self.net.rng.random() < split and len(data) > 1:
-            cut = 1 + int((len(data) - 1) * self.net.rng.random())
+        split = self.net._between(self.host, self._other.host).split
+        if split and self.net._rng.random() < split and len(data) > 1:
+            cut = 1 + int((len(data) - 1) * self.net._rng.random())
             self._transmit(data[:cut])
             data = data[cut:]
         self._transmit(data)
@@ -247,7 +247,7 @@ class End(Waitable):
             return
         self.unread -= size
         if self._writer is not None and self.writable:
-            self.net.clock.later(self.net.delay(self._other.host, self.host), self._has_room)
+            self.net._clock.later(self.net._delay(self._other.host, self.host), self._has_room)
 
     def _has_room(self) -> None:
         if self.writable:
@@ -276,7 +276,7 @@ class End(Waitable):
             self.abort()
         elif not self.dead:
             if not self.read_ended:
-                self.host.keep_port_busy(self.local[1])
+                self.host._keep_port_busy(self.local[1])
             self.shut_down_writing()
         self._forget_if_over()
 
@@ -307,7 +307,7 @@ class End(Waitable):
 
     def _forget_if_over(self) -> None:
         if self.closed and (self.dead or (self.write_ended and self.read_ended)):
-            self.host.ends.pop(self, None)
+            self.host._ends.pop(self, None)
 
     # --- packets -----------------------------------------------------------------------------------------------------
 
@@ -324,10 +324,10 @@ class End(Waitable):
     def _fly(self, packet: bytes) -> None:
         net, target = self.net, self._other.host
         size = len(packet) // TLS_BLOCK_BYTES * TLS_BLOCK_BYTES if self._tls else len(packet)
-        now = net.clock.now
-        self._due = max(self._due, now + net.delay(self.host, target, size))
-        lost = net.loses(self.host, target)
-        net.clock.later(self._due - now, partial(self._arrive, self._epoch, lost))
+        now = net._clock.now
+        self._due = max(self._due, now + net._delay(self.host, target, size))
+        lost = net._loses(self.host, target)
+        net._clock.later(self._due - now, partial(self._arrive, self._epoch, lost))
 
     def _arrive(self, epoch: int, lost: bool) -> None:
         """The next packet reaches the other host, if nothing is in its way."""
@@ -348,16 +348,16 @@ class End(Waitable):
             return
         size = b"" if self._tls or packet is FIN or packet is RESET else b"%d" % len(packet)
         kind = "end" if packet is FIN else "reset" if packet is RESET else "data"
-        net.trace.add(kind, net.clock.now, self.label, peer.label, size)
+        net._trace.add(kind, net._clock.now, self.label, peer.label, size)
         peer.take(packet)
         if not net.reaches(peer.host, self.host):
             self._wait_for_answer()
         else:
-            self._heard_at = net.clock.now
+            self._heard_at = net._clock.now
 
     def take(self, packet: bytes) -> None:
         """A packet of the other side has arrived."""
-        self._heard_at = self.net.clock.now
+        self._heard_at = self.net._clock.now
         if packet is RESET:
             self.fail(errno.ECONNRESET)
         elif packet is FIN:
@@ -378,31 +378,31 @@ class End(Waitable):
 
         def arrives() -> None:
             if self.net.reaches(self.host, other.host):
-                self.net.trace.add("reset", self.net.clock.now, self.label, other.label)
+                self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
                 other.fail(errno.ECONNRESET)
 
-        self.net.clock.later(self.net.delay(self.host, other.host), arrives)
+        self.net._clock.later(self.net._delay(self.host, other.host), arrives)
 
     # --- what is not answered ----------------------------------------------------------------------------------------
 
     def _wait_for_answer(self) -> None:
         if self._silent_since is None:
-            self._silent_since = self.net.clock.now
+            self._silent_since = self.net._clock.now
             self._pause_s = RESEND_S[0]
-            self.net.clock.later(min(self._pause_s, self.options.give_up_s), self._send_again)
+            self.net._clock.later(min(self._pause_s, self.options.give_up_s), self._send_again)
 
     def _send_again(self) -> None:
         if self.dead or self._silent_since is None:
             return
         net, peer = self.net, self._other
-        silent_s = net.clock.now - self._silent_since
+        silent_s = net._clock.now - self._silent_since
         passes = peer.host.up and net.reaches(self.host, peer.host) and net.reaches(peer.host, self.host)
-        if not passes or net.loses(self.host, peer.host):
+        if not passes or net._loses(self.host, peer.host):
             if silent_s >= self.options.give_up_s - 1e-6:
                 self.fail(errno.ETIMEDOUT)
                 return
             self._pause_s = min(2 * self._pause_s, RESEND_S[1])
-            net.clock.later(min(self._pause_s, self.options.give_up_s - silent_s), self._send_again)
+            net._clock.later(min(self._pause_s, self.options.give_up_s - silent_s), self._send_again)
             return
         self._silent_since = None
         size, self._read_meanwhile = self._read_meanwhile, 0
@@ -424,16 +424,16 @@ class End(Waitable):
             return
         net, peer, options = self.net, self._other, self.options
         idle_s = options.number(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 7200)
-        quiet_s = net.clock.now - self._heard_at
+        quiet_s = net._clock.now - self._heard_at
         if quiet_s < idle_s - 1e-6:
             self._probes = 0
-            net.clock.later(idle_s - quiet_s, partial(self._probe, prober))
+            net._clock.later(idle_s - quiet_s, partial(self._probe, prober))
             return
         if peer.host.up and net.reaches(self.host, peer.host) and net.reaches(peer.host, self.host):
             if peer.gone:
                 peer.answer_with_reset()
                 return
-            self._heard_at = net.clock.now
+            self._heard_at = net._clock.now
             self._probe(prober)
             return
         limit_ms = options.get((socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 0)
@@ -443,4 +443,4 @@ class End(Waitable):
             return
         self._probes += 1
         pause_s = options.number(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 75)
-        net.clock.later(pause_s, partial(self._probe, prober))
+        net._clock.later(pause_s, partial(self._probe, prober))

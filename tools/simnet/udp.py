@@ -25,7 +25,7 @@ class UdpPort(Waitable):
     def __init__(self, host: Host) -> None:
         super().__init__()
         self.host = host
-        self.net = host.net
+        self.net = host._net
         self.local: Address = ("0.0.0.0", 0)
         self.remote: Address | None = None
         self.error = 0
@@ -45,31 +45,31 @@ class UdpPort(Waitable):
             fail(errno.EBADF)
         if len(data) > MOST_BYTES:
             fail(errno.EMSGSIZE)
-        net, host = self.net, self.net.host_at(target[0], self.host)
-        ip = self.local[0] if self.local[0] not in ANYWHERE else self.host.address_towards(target[0])
+        net, host = self.net, self.net._host_at(target[0], self.host)
+        ip = self.local[0] if self.local[0] not in ANYWHERE else self.host._address_towards(target[0])
         source = (ip, self.local[1])
         copies = 2 if self._twice(host) else 1
         for _ in range(copies):
-            if not net.loses(self.host, host) and net.reaches(self.host, host):
-                net.clock.later(
-                    net.delay(self.host, host, len(data)), partial(self._arrive, host, target, source, data)
+            if not net._loses(self.host, host) and net.reaches(self.host, host):
+                net._clock.later(
+                    net._delay(self.host, host, len(data)), partial(self._arrive, host, target, source, data)
                 )
         return len(data)
 
     def _twice(self, host: Host) -> bool:
-        share = self.net.between(self.host, host).duplicate
-        return share > 0.0 and self.net.rng.random() < share
+        share = self.net._between(self.host, host).duplicate
+        return share > 0.0 and self.net._rng.random() < share
 
     def _arrive(self, host: Host, target: Address, source: Address, data: bytes) -> None:
         net = self.net
         if not host.up or not net.reaches(self.host, host):
             return
-        port = host.udp_port_at(target)
+        port = host._udp_port_at(target)
         names = f"{self.host.name}:{source[1]}", f"{host.name}:{target[1]}"
-        net.trace.add("datagram", net.clock.now, *names, b"%d" % len(data))
+        net._trace.add("datagram", net._clock.now, *names, b"%d" % len(data))
         if port is None:
             if self.remote is not None and net.reaches(host, self.host):  # only a connected socket is told
-                net.clock.later(net.delay(host, self.host), self._refused)
+                net._clock.later(net._delay(host, self.host), self._refused)
         elif port.remote is None or port.remote == source:
             port.take(data, source)
 

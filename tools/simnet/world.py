@@ -110,19 +110,19 @@ class World:
         self.limit_s = limit_s
         self.faults: list[Fault] = []
         """The random faults so far, and those to come that `inject_faults` has drawn."""
-        self.folder: str | None = None
+        self._folder: str | None = None
         """Where the hosts' folders are. It is removed with this object."""
         self._remove_folder: Callable[[], object] = lambda: None
         self._plan = plan
-        self.trace = _Events()
-        self.story: list[tuple[float, str]] = []
+        self._trace = _Events()
+        self._story: list[tuple[float, str]] = []
         """What happened to hosts and links, for people: (time, text)."""
-        self.clock = _Clock()
-        self.clock.on_standstill = self._stands_still
-        self.net = Network(self.rng("net"), self.clock, self.trace, conditions or LinkConditions(), self.note)
-        self.names = Names(self.net)
-        self.sockets: dict[int, Socket] = {}
-        self.ended_s: float | None = None
+        self._clock = _Clock()
+        self._clock.on_standstill = self._stands_still
+        self.net = Network(self.rng("net"), self._clock, self._trace, conditions or LinkConditions(), self.note)
+        self._names = Names(self.net)
+        self._sockets: dict[int, Socket] = {}
+        self._ended_s: float | None = None
         """When it ended, in virtual seconds."""
         self._nursery: trio.Nursery | None = None
         self._early: list[Callable[[], None]] = []
@@ -136,12 +136,12 @@ class World:
 
     def now(self) -> float:
         """Virtual seconds since the world began."""
-        return self.clock.now
+        return self._clock.now
 
     def note(self, text: str) -> None:
         """Something that the report of a failure should tell."""
-        self.story.append((self.clock.now, text))
-        self.trace.add("note", self.clock.now, text, "")
+        self._story.append((self._clock.now, text))
+        self._trace.add("note", self._clock.now, text, "")
 
     # --- hosts ---------------------------------------------------------------------------------------------------------
 
@@ -164,19 +164,19 @@ class World:
     def _new_host(self, name: str, addresses: tuple[str, ...]) -> Host:
         if name in self.net.hosts:
             raise ValueError(f"there is a host called {name!r} already")
-        host = Host(self, name, addresses or (self.net.next_address(),))
-        self.net.add(host)
-        if host.number:
-            host.add_disk(self._add_folder() / name)
+        host = Host(self, name, addresses or (self.net._next_address(),))
+        self.net._add(host)
+        if host._number:
+            host._add_disk(self._add_folder() / name)
         return host
 
     def _add_folder(self) -> Path:
         """Make the folder before the world begins: then its name is no matter of the seed, and other processes do not get
         the same."""
-        if self.folder is None:
-            self.folder = os.path.realpath(tempfile.mkdtemp(prefix="world-"))
-            self._remove_folder = weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
-        return Path(self.folder)
+        if self._folder is None:
+            self._folder = os.path.realpath(tempfile.mkdtemp(prefix="world-"))
+            self._remove_folder = weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
+        return Path(self._folder)
 
     def close(self) -> None:
         """Remove the hosts' files. It happens by itself when nobody has this object any more, but not at the end of a
@@ -220,37 +220,37 @@ class World:
         __tracebackhide__ = True
         if trio.lowlevel.in_trio_run():
             raise RuntimeError("a world has an event loop of its own: run it from a function without `async`")
-        if self.ended_s is not None:
+        if self._ended_s is not None:
             raise RuntimeError("this world was run already: make a new one")
         found: list[T] = []
         error: BaseException | None = None
         self._add_folder()
-        self.here.current_folder = str(Path.cwd())
+        self.here._current_folder = str(Path.cwd())
         for host in self.net.hosts.values():
-            if host.disk is not None:
-                host.disk.load()  # what the test has put there
+            if host._disk is not None:
+                host._disk.load()  # what the test has put there
         with self._everything_seeded(), standins.in_place():
             try:
-                run_virtual(partial(self._play, partial(main, *args, **kwargs), found), self.clock)
+                run_virtual(partial(self._play, partial(main, *args, **kwargs), found), self._clock)
             except BaseExceptionGroup as group:
                 error = alone(group)
             finally:
                 playing.world = None
-                self.ended_s = self.clock.now
+                self._ended_s = self._clock.now
                 enter(self.here)
-                close_files([file for host in self.net.hosts.values() for file in host.open_files], flush=True)
+                close_files([file for host in self.net.hosts.values() for file in host._open_files], flush=True)
         if self._errors or error:
             raise self._errors[0] if self._errors else error  # type: ignore[misc]
         return found[0]
 
-    def spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
+    def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Start a task of the world; if it does not run yet, as soon as it does."""
         if self._nursery is None:
-            self._early.append(partial(contextvars.copy_context().run, self.spawn, act, *args))
+            self._early.append(partial(contextvars.copy_context().run, self._spawn, act, *args))
         else:
             self._nursery.start_soon(act, *args)
 
-    def fail(self, error: BaseException) -> None:
+    def _fail(self, error: BaseException) -> None:
         """End the world with an error, even if the program catches it where it is raised."""
         self._errors.append(error)
         if self._nursery is not None:
@@ -259,12 +259,12 @@ class World:
     async def _play(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
         playing.world, playing.thread = self, threading.get_ident()
         trio.socket.set_custom_socket_factory(standins.SocketFactory())
-        trio.socket.set_custom_hostname_resolver(self.names)
+        trio.socket.set_custom_hostname_resolver(self._names)
         async with trio.open_nursery() as clockwork:
-            clockwork.start_soon(self.clock.pump)
-            self.clock.later(self.limit_s, partial(self._too_late, trio.lowlevel.current_task()))
+            clockwork.start_soon(self._clock.pump)
+            self._clock.later(self.limit_s, partial(self._too_late, trio.lowlevel.current_task()))
             async with trio.open_nursery() as self._nursery:
-                self.here.adopt(self._nursery)
+                self.here._adopt(self._nursery)
                 for act in self._early:
                     act()
                 HOST.set(self.here)
@@ -273,36 +273,36 @@ class World:
                 finally:
                     for host in self.net.hosts.values():
                         host.resume()
-                    self.clock.later(GRACE_S, partial(self._end_hosts, clockwork))
+                    self._clock.later(GRACE_S, partial(self._end_hosts, clockwork))
                     self._nursery.cancel_scope.cancel()
             clockwork.cancel_scope.cancel()
         playing.world = None  # the rest of the run is Trio's own business
 
     def _stands_still(self, task: trio.lowlevel.Task) -> None:
         where = next(place(task), task.name)
-        self.fail(
+        self._fail(
             AssertionError(f"virtual time stands still: this task never waits for it, as with `trio.sleep`: {where}")
         )
 
     def _too_late(self, root: trio.lowlevel.Task) -> None:
         self._waiting = list(waiting(root))
-        self.fail(AssertionError(f"the test did not end within {self.limit_s:g} virtual seconds"))
+        self._fail(AssertionError(f"the test did not end within {self.limit_s:g} virtual seconds"))
 
     def _end_hosts(self, clockwork: trio.Nursery) -> None:
         for host in self.net.hosts.values():
-            host.end_tasks(clockwork.start_soon)
+            host._end_tasks(clockwork.start_soon)
 
     def report(self) -> list[str]:
         """What happened, for people: a line each."""
-        if self.ended_s is None:
+        if self._ended_s is None:
             return [f"seed {self.seed}: the world was not run"]
-        at = f"ended after {self.ended_s:.3f} virtual s, {self.trace.count} events, trace {self.trace.hexdigest()}"
+        at = f"ended after {self._ended_s:.3f} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
         lines = [f"seed {self.seed}: {at}"]
         if self._waiting:
             lines += ["what the tasks were waiting for:", *(f"  {line}" for line in self._waiting)]
-        lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self.story]
-        if self.trace.latest:
-            lines += ["the last packets:", *picture(self.trace.latest, self.net.hosts)]
+        lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
+        if self._trace.latest:
+            lines += ["the last packets:", *picture(self._trace.latest, self.net.hosts)]
         return lines
 
     @contextmanager

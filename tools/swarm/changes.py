@@ -61,7 +61,7 @@ class OwnController:
 
     async def join(self, gid: int) -> None:
         """See `Changes`."""
-        await self._controller.join({gid: self._cluster.servers(gid)})
+        await self._controller.join({gid: self._cluster._servers(gid)})
 
     async def leave(self, gid: int) -> None:
         """See `Changes`."""
@@ -87,7 +87,7 @@ class AskedController:
 
     async def join(self, gid: int) -> None:
         """See `Changes`."""
-        await self._ask(partial(self._client.join, {gid: self._cluster.servers(gid)}))
+        await self._ask(partial(self._client.join, {gid: self._cluster._servers(gid)}))
 
     async def leave(self, gid: int) -> None:
         """See `Changes`."""
@@ -153,7 +153,7 @@ class Changer:
     def _changes(self) -> Changes:
         if self.shape.service:
             return AskedController(self.cluster, self.rng, self.answers)
-        self.controller = self.cluster.controller()
+        self.controller = self.cluster._controller()
         return OwnController(self.cluster, self.controller.controller)
 
     def crash(self) -> None:
@@ -167,7 +167,7 @@ class Changer:
         try:
             config = await changes.config()
             inside = sorted(config.groups)
-            outside = [gid for gid in sorted(self.cluster.groups.keys() - self.gone) if gid not in config.groups]
+            outside = [gid for gid in sorted(self.cluster._groups.keys() - self.gone) if gid not in config.groups]
             kinds = ["join"] * 3 * bool(outside) + ["leave"] * 2 * (len(inside) > 1) + ["move"] * bool(inside)
             if not kinds:
                 return

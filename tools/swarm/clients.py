@@ -57,7 +57,7 @@ async def crowd(client: Client, shape: Shape, rng: Random) -> None:
     async def one(number: int) -> None:
         await trio.sleep(rng.uniform(0, 2))
         with suppress(KvError):
-            await Client(client.router).put(f"crowd{number % 20}", b"from %d" % number, deadline_s=shape.deadline_s)
+            await Client(client._router).put(f"crowd{number % 20}", b"from %d" % number, deadline_s=shape.deadline_s)
 
     await trio.sleep(rng.uniform(1, 10))
     async with trio.open_nursery() as nursery:
@@ -211,7 +211,7 @@ class SwarmClient:
         numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
         found: dict[bytes, tuple[bytes, int]] = {}
         scan = self.client.scan(prefix="k", deadline_s=self.shape.deadline_s)
-        scan.page_rows = self.rng.choice((1, 2, 1000))
+        scan._page_rows = self.rng.choice((1, 2, 1000))
         while True:
             try:
                 async for key, value, version in scan:

@@ -86,7 +86,7 @@ async def cancel_a_waiting_change(scene: Scene) -> bool:
     move = await scene.prepare_move()
     if move is None:
         return False
-    target, other = scene.cluster.group(move[1]), scene.cluster.controller().controller
+    target, other = scene.cluster.group(move[1]), scene.cluster._controller().controller
     up = sorted(target.peers)
     target.crash()
 
@@ -114,18 +114,18 @@ async def restore_beside(scene: Scene) -> bool:
     if not isinstance(old.store, SimGroup):
         return False
     await _create(old, "drill")
-    new = old.start_copy("restored")
-    for group in new.raft_groups():
+    new = old._start_copy("restored")
+    for group in new._raft_groups():
         await group.wait_leader(float("inf"))
     with suppress(KvError):  # its controllers do not know yet where its groups are
         await new.client(deadline_s=1.0).put("drill restored", RIGHT_VALUE, 0)
-    controller = new.controller().controller
-    for gid, group in new.groups.items():
-        await controller.report(gid, dict(zip(server_names(gid, len(group.names)), group.addresses, strict=True)))
+    controller = new._controller().controller
+    for gid, group in new._groups.items():
+        await controller.report(gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True)))
     assert await _has(new, "drill"), "the restored cluster has lost a write"
     await _create(new, "drill restored")
     assert not await _has(old, "drill restored"), "the restored cluster wrote into the old one"
-    for group in new.raft_groups():
+    for group in new._raft_groups():
         group.crash()
     return True
 
@@ -148,8 +148,8 @@ async def switch_a_source_off(scene: Scene) -> bool:
         )
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(scene.controller.move, shard, second.gid)
-        await second.world.until(lambda: second_has(State.SERVING), 0.001)
+        nursery.start_soon(scene.controller.move, shard, second._gid)
+        await second._world._until(lambda: second_has(State.SERVING), 0.001)
         source.crash()
     await scene.controller.move(shard, others[1])
     while second_has(State.FROZEN):

@@ -123,7 +123,7 @@ async def crash_new_leaders(nemesis: Nemesis, rng: Random, seconds: float) -> bo
     async with trio.open_nursery() as nursery:
         with trio.move_on_after(2 * seconds):
             while not nemesis.resting:
-                await nemesis.world.until(lambda: nemesis.resting or not _claims(group) <= known, 0.005)
+                await nemesis.world._until(lambda: nemesis.resting or not _claims(group) <= known, 0.005)
                 for peer, term in sorted(_claims(group) - known):
                     known.add((peer, term))
                     nursery.start_soon(soon, peer)
@@ -204,10 +204,10 @@ async def pause_in_a_round(nemesis: Nemesis, rng: Random, seconds: float) -> boo
             role = node.core.state.role
             return isinstance(role, Leader) and max(role.context_sent.values(), default=0.0) > node.clock() - 0.002
 
-        with trio.move_on_after(2 * group.config.heartbeat_s) as waiting:
-            await nemesis.world.until(asked, 0.001)
+        with trio.move_on_after(2 * group._config.heartbeat_s) as waiting:
+            await nemesis.world._until(asked, 0.001)
         if not waiting.cancelled_caught and peer in group.peers:
-            pause_s = group.config.election_max_s - rng.uniform(1.0, 1.2) * group.config.heartbeat_s
+            pause_s = group._config.election_max_s - rng.uniform(1.0, 1.2) * group._config.heartbeat_s
             return await pause(nemesis, pause_s, [(group, peer)])
     return False
 
@@ -226,7 +226,7 @@ async def set_a_wall_clock(nemesis: Nemesis, rng: Random, seconds: float) -> boo
 @fault("isolate a leader", 3.0)
 async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader off from its group, or from everybody."""
-    links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE.draw(group.hosts(peer), rng)}
+    links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE.draw(group._hosts(peer), rng)}
     return await nemesis.cut(seconds, links)
 
 
@@ -234,8 +234,8 @@ async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> boo
 async def leave_with_a_minority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cut a leader and a minority of its group off from the rest. The rest may elect another leader."""
     for group, peer in nemesis.leader(rng):
-        links = MINORITY.draw(group.hosts(peer), rng)
-        return await nemesis.cut(seconds + 2 * group.config.election_max_s, links)
+        links = MINORITY.draw(group._hosts(peer), rng)
+        return await nemesis.cut(seconds + 2 * group._config.election_max_s, links)
     return False
 
 
@@ -284,7 +284,7 @@ async def overthrow_while_it_saves(nemesis: Nemesis, rng: Random, seconds: float
         async with trio.open_nursery() as nursery:
             cuts = between([group.names[old]], group.names.values())
             nursery.start_soon(nemesis.cut, seconds + 3.0, cuts, over)
-            await nemesis.world.until(partial(_overthrown, group, old, over), 0.01)
+            await nemesis.world._until(partial(_overthrown, group, old, over), 0.01)
             over.set()
         await trio.sleep(0.5)
         writer.conditions = nemesis.shape.disk
@@ -299,13 +299,13 @@ def _overthrown(group: SimGroup, old: int, over: trio.Event) -> bool:
 @fault("split", 2.0)
 async def split(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Divide all hosts into two sides."""
-    return await nemesis.cut(seconds, SPLIT.draw(nemesis.groups()[0].hosts(), rng))
+    return await nemesis.cut(seconds, SPLIT.draw(nemesis.groups()[0]._hosts(), rng))
 
 
 @fault("ring", 1.0)
 async def ring(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Let each peer of a group reach a different majority."""
-    return await nemesis.cut(seconds, RING.draw(nemesis.group(rng).hosts(), rng))
+    return await nemesis.cut(seconds, RING.draw(nemesis.group(rng)._hosts(), rng))
 
 
 @fault("one-way cut", 2.0)
@@ -313,7 +313,7 @@ async def one_way_cut(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """A peer does not hear its group, or its group does not hear it."""
     group = nemesis.group(rng)
     peer = rng.choice(list(group.names))
-    return await nemesis.cut(seconds, ONE_WAY.draw(group.hosts(peer), rng))
+    return await nemesis.cut(seconds, ONE_WAY.draw(group._hosts(peer), rng))
 
 
 @fault("cut a group from another", 1.5)
@@ -416,7 +416,7 @@ async def corrupt_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> boo
     wrong."""
     for group, peer in nemesis.some(rng):
         name = group.names[peer]
-        disks = [disk for (host, _), disk in sorted(nemesis.world.disks.items()) if host == name]
+        disks = [disk for (host, _), disk in sorted(nemesis.world._disks.items()) if host == name]
         if not nemesis.spare(group, name) or flip_a_bit(rng.choice(disks), rng) is None:
             return False
         nemesis.lost.add(name)
@@ -437,8 +437,8 @@ async def lose_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
             return False
         nemesis.lost.add(name)
         group.crash(peer)
-        for place in [place for place in nemesis.world.disks if place[0] == name]:
-            del nemesis.world.disks[place]
+        for place in [place for place in nemesis.world._disks if place[0] == name]:
+            del nemesis.world._disks[place]
         await trio.sleep(seconds)
         nemesis.start(group, peer, although_lost=True)
         return True
@@ -456,7 +456,7 @@ async def make_a_new_peer_on_an_emptied_disk(nemesis: Nemesis, rng: Random, seco
         group.crash(peer)
         await trio.sleep(seconds)
         if not nemesis.resting:
-            group.start_new(peer)
+            group._start_new(peer)
         return True
     return False
 
@@ -487,7 +487,7 @@ async def heal_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
         nemesis.mark("healed: log/entries, in need")
         return True
     kind = rng.choice(("log", "log", "state"))
-    table = flip_a_bit(nemesis.world.disks[group.names[peer], kind], rng, often_the_last=True) or ""
+    table = flip_a_bit(nemesis.world._disks[group.names[peer], kind], rng, often_the_last=True) or ""
     way = rng.choice(("scrub", "crash", "nobody looks"))
     if way == "scrub":
         _scrubbed_clean(group, peer)
@@ -506,17 +506,17 @@ async def _damaged_in_need(nemesis: Nemesis, group: SimGroup, peer: int, seconds
     The remaining peers are a majority, but must not elect a leader without this entry."""
     leaders = [leader for leader in group.leaders() if leader != peer]
     others = [other for other in sorted(group.peers) if other != peer and other not in leaders]
-    behind = [group.names[other] for other in others[: len(group.names) - group.membership.quorum]]
+    behind = [group.names[other] for other in others[: len(group.names) - group._membership.quorum]]
     if not leaders or not behind:
         return False
     with nemesis.world.cut(between(behind, [name for name in group.names.values() if name not in behind])):
         await trio.sleep(seconds)
         group.crash(peer, *leaders)
-        log = nemesis.world.disks[group.names[peer], "log"]
+        log = nemesis.world._disks[group.names[peer], "log"]
         if keys := log.tables["entries"].keys:
             log.corrupt("entries", keys[-1])
     nemesis.start(group, peer)
-    await trio.sleep(seconds + 4 * group.config.election_max_s)
+    await trio.sleep(seconds + 4 * group._config.election_max_s)
     for leader in leaders:
         nemesis.start(group, leader)
     return True
@@ -564,7 +564,7 @@ async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     nemesis.away.add(name)
     group.crash(peer)
     await trio.sleep(seconds)
-    taken = await group.replace(peer)
+    taken = await group._replace(peer)
     nemesis.away.discard(name)
     if not taken:
         nemesis.lost.add(name)
@@ -641,7 +641,7 @@ async def slow_a_controller(nemesis: Nemesis, rng: Random, seconds: float) -> bo
 @fault("cancel a change", 2.0)
 async def cancel_a_change(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Cancel a change at any moment, as an operator could."""
-    controller = nemesis.cluster.controller().controller
+    controller = nemesis.cluster._controller().controller
     with trio.move_on_after(10 * seconds), suppress(KvError):
         while (await controller.read_state()).running is None:
             await trio.sleep(0.01)
@@ -662,13 +662,13 @@ async def a_group_dies(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 
     with trio.move_on_after(20 * seconds):
         while not (groups := found()):  # check again: much may happen before this task runs
-            await nemesis.world.until(lambda: bool(found()), 0.02)
+            await nemesis.world._until(lambda: bool(found()), 0.02)
         group = rng.choice(groups)
         group.crash()
-        nemesis.gone.add(group.gid)
+        nemesis.gone.add(group._gid)
         nemesis.lost |= set(group.names.values())
         for changer in nemesis.changers:
-            changer.gone.add(group.gid)
+            changer.gone.add(group._gid)
         return True
     return False
 
@@ -676,7 +676,7 @@ async def a_group_dies(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
 def _owns_nothing(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
     """Whether a group has shards in this state, but serves none, also according to the current configuration."""
     store, peers = nemesis.cluster.store, list(group.peers.values())
-    if group.gid == 0 or not isinstance(store, SimGroup) or not store.peers or len(peers) < len(group.names):
+    if group._gid == 0 or not isinstance(store, SimGroup) or not store.peers or len(peers) < len(group.names):
         return False
     if any(nemesis.bad(name) for name in group.names.values()) or len(nemesis.groups()) < 3:
         return False
@@ -693,4 +693,4 @@ def _owns_nothing(nemesis: Nemesis, group: SimGroup, state: State) -> bool:
         if isinstance(peer.machine, VersionedMachine)
         and not nemesis.bad(peer.host.name)  # it may be damaged just there
     ]
-    return bool(known) and group.gid not in max(known, key=lambda routing: routing.current.num).current.groups
+    return bool(known) and group._gid not in max(known, key=lambda routing: routing.current.num).current.groups

@@ -98,7 +98,7 @@ class Nemesis:
             nursery.start_soon(self._once, fault, own, rng.expovariate(1 / self.shape.fault_s))
 
     async def _once(self, fault: Fault, rng: Random, seconds: float) -> None:
-        self.world.trace.add("fault", self.world.now(), fault.name, f"{seconds:.3f}")
+        self.world._trace.add("fault", self.world.now(), fault.name, f"{seconds:.3f}")
         if await fault.act(self, rng, seconds):
             self.mark(fault.name)
 
@@ -108,10 +108,10 @@ class Nemesis:
         while True:
             await trio.sleep(0.5 + rng.random())
             for group in self.groups():
-                for peer, _ in list(group.died):
+                for peer, _ in list(group._died):
                     if peer not in group.peers:
                         self.start(group, peer)
-                group.died.clear()
+                group._died.clear()
 
     def mark(self, name: str) -> None:
         """Count an event."""
@@ -131,7 +131,7 @@ class Nemesis:
 
     def groups(self) -> list[SimGroup]:
         """All Raft groups that are not lost, the controllers first."""
-        return [group for group in self.cluster.raft_groups() if group.gid not in self.gone]
+        return [group for group in self.cluster._raft_groups() if group._gid not in self.gone]
 
     def group(self, rng: Random) -> SimGroup:
         """A random group."""
@@ -157,7 +157,7 @@ class Nemesis:
     def majority(self, rng: Random) -> list[PeerOf]:
         """Enough peers of a random group to be a majority."""
         group = self.group(rng)
-        return self.some(rng, group.membership.quorum, group)
+        return self.some(rng, group._membership.quorum, group)
 
     def clients(self) -> list[str]:
         """The hosts that are not peers: those of clients and their controllers."""
@@ -172,7 +172,7 @@ class Nemesis:
     def spare(self, group: SimGroup, name: str) -> bool:
         """Whether the group has a majority of good peers without this one."""
         gone = {other for other in group.names.values() if self.bad(other)} | {name}
-        return len(group.names) - len(gone) >= group.membership.quorum
+        return len(group.names) - len(gone) >= group._membership.quorum
 
     def start(self, group: SimGroup, peer: int, *, although_lost: bool = False) -> bool:
         """Start a peer from its disk. Returns whether the disk was refused. A lost peer may try with `although_lost`:

@@ -71,17 +71,17 @@ class Returning:
             if leader != self.peer:
                 old = HeartbeatReply(node.core.state.term, 0, needs_snapshot=True)
                 self.group.peers[self.peer].node.transport.send([Envelope(self.peer, leader, old)])
-        await trio.sleep(self.group.config.heartbeat_s)
+        await trio.sleep(self.group._config.heartbeat_s)
 
     def _prepare(self) -> None:
         """Set the limits and the disks of this group so that the numbers above are right."""
         group, usual = self.group, RaftConfig()
         sizes = {name: getattr(usual, name) for name in ("window_messages", "window_bytes", "append_bytes_max")}
-        group.config = replace(group.config, effects_bytes_max=usual.effects_bytes_max, **sizes)
-        group.limits = NodeLimits(log_bytes=LOG_BYTES, keep_bytes=0, flush_idle_s=0.05, snapshot_reserve_bytes=100)
-        self.world.disk_conditions = DiskConditions()
+        group._config = replace(group._config, effects_bytes_max=usual.effects_bytes_max, **sizes)
+        group._limits = NodeLimits(log_bytes=LOG_BYTES, keep_bytes=0, flush_idle_s=0.05, snapshot_reserve_bytes=100)
+        self.world._disk_conditions = DiskConditions()
         for name, alive in group.peers.items():
-            alive.node.core.state.config, alive.node.limits = group.config, group.limits
+            alive.node.core.state.config, alive.node.limits = group._config, group._limits
             alive.log.conditions = alive.state.conditions = DiskConditions()
             alive.node.no_space = False
             links = ((group.names[name], group.names[self.peer]), (group.names[self.peer], group.names[name]))
@@ -98,7 +98,7 @@ class Returning:
 
     def _last(self) -> int:
         """The last entry on the disk of the peer."""
-        with MemoryEngine(self.world.disks[self.group.names[self.peer], "log"]).read() as txn:
+        with MemoryEngine(self.world._disks[self.group.names[self.peer], "log"]).read() as txn:
             found = txn.last("entries")
         return int.from_bytes(found[0], "big") if found else 0
 
@@ -106,7 +106,7 @@ class Returning:
         """Shrink the peer's disk to about one and a half states. The peer needs some free space
         to apply its own log when it starts. A real peer has its reserve for this."""
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
-        disk = self.world.disks[self.group.names[self.peer], "state"]
+        disk = self.world._disks[self.group.names[self.peer], "state"]
         disk.capacity_bytes = (
             max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2 + 100
         )
@@ -114,7 +114,7 @@ class Returning:
     def _behind(self) -> int:
         found = self.group.peers.get(self.peer)
         if found is None:
-            raise AssertionError(f"{self.group.names[self.peer]} comes back and dies: {self.group.died}")
+            raise AssertionError(f"{self.group.names[self.peer]} comes back and dies: {self.group._died}")
         commit = max((alive.node.core.state.commit for alive in self.group.peers.values()), default=0)
         return commit - found.node.rsm.applied.index
 

@@ -160,7 +160,7 @@ class Run:
         outcome.shape = f"{self.shape}; faults: {', '.join(fault.name for fault in faults) or 'none'}"
         self.history = History()
         self.ledger = Ledger(exactly_once=self.shape.sessions, strict=invariants)
-        self.watch = world.watch = Watch(invariants=invariants)
+        self.watch = world._watch = Watch(invariants=invariants)
         self.cluster = self._cluster()
         self.clients: list[SwarmClient] = []
         self.changers = [Changer(self.cluster, self.shape, world.rng("changer", n)) for n in range(self.shape.changers)]
@@ -193,10 +193,10 @@ class Run:
         for gid in range(1, shape.groups + 1):
             cluster.group(gid)
         if shape.wrong_addresses:
-            cluster.listed = wrong_addresses(cluster, sub_rng(shape.seed, "wrong addresses"))
-        for name in [name for group in (*cluster.groups.values(), cluster.store) for name in group.names.values()]:
+            cluster._listed = wrong_addresses(cluster, sub_rng(shape.seed, "wrong addresses"))
+        for name in [name for group in (*cluster._groups.values(), cluster.store) for name in group.names.values()]:
             if shape.drift:
-                self.world.clocks[name] = drifting(sub_rng(shape.seed, "clock", name), shape.drift, self.world.now)
+                self.world._clocks[name] = drifting(sub_rng(shape.seed, "clock", name), shape.drift, self.world.now)
             if shape.wall_clocks_apart:
                 self.world.wall_offsets_s[name] = wall_offset_s(sub_rng(shape.seed, "wall clock", name))
         return cluster
@@ -205,8 +205,8 @@ class Run:
 
     async def run(self) -> None:
         """Play the run. Raises an exception if something is wrong."""
-        self.world.disk_conditions = self.shape.disk
-        self.world.turns_at_once = self.shape.turns_at_once
+        self.world._disk_conditions = self.shape.disk
+        self.world._turns_at_once = self.shape.turns_at_once
         try:
             with _at_most(CPU_MAX_S):
                 await self._begin()
@@ -219,9 +219,9 @@ class Run:
 
     async def _begin(self) -> None:
         cluster = self.cluster
-        for group in cluster.groups.values():
+        for group in cluster._groups.values():
             group.start()
-        await cluster.set_up(cluster.controller().controller)
+        await cluster._set_up(cluster._controller().controller)
         if self.shape.rows:
             row = b".".rjust(max(20, self.shape.value_bytes), b".")
             found = await cluster.client(own_controller=True).put_many({f"row{n}": row for n in range(self.shape.rows)})
@@ -233,7 +233,7 @@ class Run:
             self.clients.append(SwarmClient(f"c{number}", client, self.shape, self.history, rng, self._told))
 
     def _told(self, client: str, text: str) -> None:
-        self.world.trace.add("client", self.world.now(), client, text)
+        self.world._trace.add("client", self.world.now(), client, text)
 
     async def _safety(self) -> None:
         """The first phase: faults, changes and clients at the same time, for a certain time and number of operations."""
@@ -257,10 +257,10 @@ class Run:
             nursery.cancel_scope.cancel()
 
     def _liar(self, name: str, role: Role) -> Liar:
-        host = self.cluster.client_host()
+        host = self.cluster._client_host()
         host.role = role
         groups = {
-            group.gid: tuple(group.names.values()) for group in (*self.cluster.groups.values(), self.cluster.store)
+            group._gid: tuple(group.names.values()) for group in (*self.cluster._groups.values(), self.cluster.store)
         }
         return Liar(self.world.net.rpc(host), groups, self.world.rng(name), role)
 
@@ -274,7 +274,7 @@ class Run:
                     rsm = peer.node.rsm
                     if hashed.get(peer.host) != rsm.applied and not self.nemesis.bad(peer.host.name):
                         hashed[peer.host] = rsm.applied
-                        self.ledger.hashed(group.gid, rsm.applied, rsm.state_hash())
+                        self.ledger.hashed(group._gid, rsm.applied, rsm.state_hash())
 
     async def _liveness(self) -> None:
         """The second phase: repair a random majority of each group, and let the rest be down."""
@@ -285,11 +285,11 @@ class Run:
         self.world.net.conditions = RELIABLE
         for group in self.nemesis.groups():
             self._keep_a_quorum(group, rng)
-            group.died.clear()
+            group._died.clear()
         if not isinstance(self.cluster.store, SimGroup):
             self.cluster.store.start()
         await self._in_time("every group has a leader", self._leaders)
-        controller = self.cluster.controller().controller
+        controller = self.cluster._controller().controller
         await self._in_time("the running change is finished", lambda: self._finished(controller))
         await self._in_time("a group is there", lambda: self._a_group(controller))
         await self._in_time("every key can be read and written", lambda: self._served(controller))
@@ -303,7 +303,7 @@ class Run:
             for number, peer in sorted(group.peers.items()):
                 if isinstance(peer.machine, VersionedMachine):
                     wrong = list(wrong_contents(peer.machine, peer.node.view))
-                    self._require(not wrong, f"peer {number} of group {group.gid}: {wrong}")
+                    self._require(not wrong, f"peer {number} of group {group._gid}: {wrong}")
 
     async def _drill(self) -> None:
         """Some worlds end with a drill. Those in which a disk may be nearly full do not."""
@@ -312,8 +312,8 @@ class Run:
         if self.shape.returning or self.shape.full_leaders or not drills:
             return
         name = rng.choice(list(drills))
-        alive = sorted(self.cluster.groups.keys() - self.nemesis.gone)
-        scene = Scene(self.cluster, self.cluster.controller().controller, self.ledger, alive, rng)
+        alive = sorted(self.cluster._groups.keys() - self.nemesis.gone)
+        scene = Scene(self.cluster, self.cluster._controller().controller, self.ledger, alive, rng)
 
         async def drill() -> None:
             if await drills[name](scene):
@@ -323,7 +323,7 @@ class Run:
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]
-        kept = set(rng.sample(good, group.membership.quorum))
+        kept = set(rng.sample(good, group._membership.quorum))
         for peer in sorted(group.names):
             if peer not in kept:
                 group.crash(peer)
@@ -343,7 +343,7 @@ class Run:
         with trio.move_on_after(limit_s) as scope:
             await wait()
         if scope.cancelled_caught:
-            died = [f"{g.names[p]}: {e}" for g in self.nemesis.groups() for p, e in g.died]
+            died = [f"{g.names[p]}: {e}" for g in self.nemesis.groups() for p, e in g._died]
             raise NoConvergence(f"{limit_s:.0f} s after the last fault it is not so that {what}; died: {died[:3]}")
 
     def _uncommitted(self) -> int:
@@ -358,7 +358,7 @@ class Run:
             node = group.peers[await group.wait_leader(CONVERGE_S + 1)].node
             role = node.core.state.role
             short = sum(bool(one.no_space) for one in role.progress.values()) if isinstance(role, Leader) else 0
-            if self.shape.full_leaders and len(group.names) - short > group.membership.quorum:
+            if self.shape.full_leaders and len(group.names) - short > group._membership.quorum:
                 node.no_space = True
 
     async def _finished(self, controller: Controller) -> None:
@@ -381,7 +381,7 @@ class Run:
     async def _operator(self) -> None:
         """Cancel changes that wait for a group that is down for good. A cancel that fails is tried again: the controllers'
         leader may still be short of space."""
-        controller = self.cluster.controller().controller
+        controller = self.cluster._controller().controller
         steps = [Cancel.YES, Cancel.ACCEPT_LOSS]
         while steps:
             await trio.sleep(3.0)
@@ -393,8 +393,8 @@ class Run:
 
     async def _deleted(self, controller: Controller) -> None:
         """What moved away is deleted at every group that lives, whatever became of others."""
-        for group in self.cluster.groups.values():
-            while group.gid not in self.nemesis.gone:
+        for group in self.cluster._groups.values():
+            while group._gid not in self.nemesis.gone:
                 leader = group.peers[await group.wait_leader(CONVERGE_S + 1)]
                 if not self.nemesis.states(leader) & {State.STAGING, State.FROZEN}:
                     break
@@ -404,12 +404,12 @@ class Run:
 
     async def _a_group(self, controller: Controller) -> None:
         """If two controllers remove one group each, there may be no group left. Then add one."""
-        gid = min(self.cluster.groups.keys() - self.nemesis.gone)
+        gid = min(self.cluster._groups.keys() - self.nemesis.gone)
         while True:
             with suppress(KvError):
                 if (await controller.current())[0].groups:
                     return
-                await controller.join({gid: self.cluster.servers(gid)})
+                await controller.join({gid: self.cluster._servers(gid)})
                 self.changers[0].count("join of the first, again")
 
     async def _returned(self, rng: Random) -> None:
@@ -467,8 +467,8 @@ class Run:
 
     def _check_end(self) -> None:
         for group in self.nemesis.groups():
-            self.watch.check_logs(group.gid, [p.node.core for p in group.peers.values()])
-            for peer, error in group.died:
+            self.watch.check_logs(group._gid, [p.node.core for p in group.peers.values()])
+            for peer, error in group._died:
                 if not isinstance(error, StoreError):
                     raise error
                 assert self.nemesis.bad(group.names[peer]), f"{group.names[peer]} died in peace: {error}"
@@ -489,7 +489,7 @@ class Run:
         outcome.virtual_s = self.world.now()
         outcome.operations = len(self.history.ops)
         outcome.steps = self.watch.steps
-        outcome.trace = self.world.trace.hexdigest()
+        outcome.trace = self.world._trace.hexdigest()
         marks = {f"fault: {name}": count for name, count in self.nemesis.marks.items()}
         marks |= {f"core: {name}": count for name, count in self.watch.marks.items()}
         marks |= {f"world: {name}": 1 for name in features(self.shape)}
@@ -526,10 +526,10 @@ def wrong_addresses(cluster: SimCluster, rng: Random) -> dict[int, tuple[str, ..
     """Lists of addresses in which one belongs to a peer of another group. The others are enough, because each peer
     knows its leader."""
     listed = {}
-    for gid, group in cluster.groups.items():
-        strangers = [name for other in cluster.groups.values() if other is not group for name in other.addresses]
-        if strangers and len(group.addresses) > 1:
-            addresses = list(group.addresses)
+    for gid, group in cluster._groups.items():
+        strangers = [name for other in cluster._groups.values() if other is not group for name in other._addresses]
+        if strangers and len(group._addresses) > 1:
+            addresses = list(group._addresses)
             addresses[rng.randrange(len(addresses))] = rng.choice(strangers)
             listed[gid] = tuple(addresses)
     return listed

@@ -34,7 +34,7 @@ class Story:
     def attach(self, run: Run) -> None:
         """Watch this run."""
         self._run = run
-        run.world.trace.log = self._event
+        run.world._trace.log = self._event
         run.watch.on_role = self._role
 
     def _line(self, now: float, text: str) -> None:

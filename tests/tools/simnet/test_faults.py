@@ -361,7 +361,7 @@ def test_random_faults_are_a_matter_of_the_seed() -> None:
             assert await world.net.hosts[name].run(trio.to_thread.run_sync, time.time) == pytest.approx(time.time())
 
     one, same, other = (play(main, seed=seed) for seed in (1, 1, 2))
-    assert one.story == same.story != other.story
-    told = "\n".join(text for _, text in one.story + other.story)
+    assert one._story == same._story != other._story
+    told = "\n".join(text for _, text in one._story + other._story)
     for what in ("crashes", "is killed", "is paused", "clock of", "loses a tenth", "takes up to", "cut: a"):
         assert what in told

@@ -121,7 +121,7 @@ def test_nothing_is_left_of_a_closed_world() -> None:
     world.run(trio.sleep, 1)
     assert (world.net.hosts["a"].folder / "file").read_text() == "1"
     world.close()
-    assert world.folder is not None and not Path(world.folder).exists()
+    assert world._folder is not None and not Path(world._folder).exists()
 
 
 def test_all_usual_calls_work() -> None:
@@ -205,8 +205,8 @@ def test_a_program_that_writes_for_ever_takes_little_memory() -> None:
                 Path("new").rename("old")
 
         await host.run(trio.to_thread.run_sync, program)
-        assert host.disk is not None
-        assert len(host.disk._disk.files) < 20
+        assert host._disk is not None
+        assert len(host._disk._disk.files) < 20
         host.crash()
 
     world = World()
@@ -307,5 +307,5 @@ def test_the_report_says_what_was_lost() -> None:
         synced("kept", b"1")
         Path("lost").write_bytes(b"2")
 
-    stories = {after_crash(program, seed)[1].story[-2][1] for seed in range(10)}
+    stories = {after_crash(program, seed)[1]._story[-2][1] for seed in range(10)}
     assert stories >= {"a crashes", "a had not synced everything: lost is gone"}

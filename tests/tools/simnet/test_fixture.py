@@ -148,7 +148,7 @@ def servers(world):
 async def test_nobody_is_killed(world, servers, least):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(functools.partial(world.inject_faults, 100, every_s=1, lasts_s=1))
-    assert sum(state == "killed" for _, state in servers[1].states) <= least
+    assert sum(state == "killed" for _, state in servers[1]._states) <= least
 """
 
 

@@ -40,7 +40,7 @@ class MemoryWriter(SimWriter):
     """With the arguments of the real writer."""
 
     def __init__(self, world: World, engine: MemoryEngine, on_fatal: Callable[[BaseException], Any], **_: Any) -> None:
-        super().__init__(engine, world.clock.later, world.rng("disk", world.now()), on_fatal)
+        super().__init__(engine, world._clock.later, world.rng("disk", world.now()), on_fatal)
         self.before_commit: Callable[[], Any] = lambda: None
 
 

@@ -48,7 +48,7 @@ def play(seed: int, folder: Path) -> World:
 def test_encrypted_requests_play_the_same_each_time(tmp_path: Path) -> None:
     make_certificates(tmp_path)
     program = "import sys; from pathlib import Path; from tests.tools.simnet.test_tls import play\n"
-    program += "print(*(play(seed, Path(sys.argv[1])).trace.hexdigest() for seed in range(1, 5)))"
+    program += "print(*(play(seed, Path(sys.argv[1]))._trace.hexdigest() for seed in range(1, 5)))"
     found = {
         subprocess.run(
             [sys.executable, "-c", program, str(tmp_path)],

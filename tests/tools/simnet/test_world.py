@@ -101,7 +101,7 @@ async def main():
 
 world = World(5, conditions=LinkConditions(loss=0.05))
 world.run(main)
-print(world.trace.count, world.trace.hexdigest())
+print(world._trace.count, world._trace.hexdigest())
 """
 
 
@@ -259,7 +259,7 @@ def interrupt():
     raise KeyboardInterrupt
 
 async def main():
-    world.clock.current_time = interrupt
+    world._clock.current_time = interrupt
     await trio.sleep(1)
 
 world, before = World(), (time.monotonic, socket.socket)

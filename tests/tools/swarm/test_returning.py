@@ -23,7 +23,7 @@ def come_back(*, small_disk: bool) -> dict[str, int]:
         group = SimGroup(world, 0, 3, KvMachine)
         group.start()
         leader = await group.wait_leader()
-        client = make_group_client(world.net.rpc(world.host("client")), group.addresses, rng=world.rng("client"))
+        client = make_group_client(world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"))
         for number in range(10):
             await client.put(f"{number}", bytes(500))
         await trio.sleep(2.0)

@@ -20,7 +20,7 @@ def test_an_entry_that_counts_as_durable_is_on_the_disk(lost: int | None) -> Non
     """The last one or any other; a promise names only one of them."""
 
     async def body(world: SimWorld) -> None:
-        watch = world.watch = Watch()
+        watch = world._watch = Watch()
         group = SimGroup(world, 0, 3, KvMachine)
         group.start()
         node = group.peers[await group.wait_leader()].node
