@@ -18,6 +18,8 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
     TOKENS   []                                        [[[name, verifier, role, made ms] ...]]    `shardkv.tokens`
     GRANT    [name, verifier, role]                    []       accept a token; REFUSED if the name is taken
     WITHDRAW [name]                                    []       refuse a token from now on
+    UPGRADE  [request, level]                          [num]    raise the level of the controllers, then of all groups
+                                                                of configuration `num`. It waits its turn like a change
 
 In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there},
 `steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait.
@@ -37,7 +39,7 @@ from typing import Any, NamedTuple
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.errors import Maybe, NoKey, Refused
 from shardkv.group_caller import ATTEMPT_S, GroupCaller
-from shardkv.protocol import Code, Method, checked_int, checked_shard, decode_reply
+from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard, decode_reply
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
@@ -71,6 +73,7 @@ class Control(IntEnum):
     TOKENS = TOKENS_METHOD
     GRANT = 44
     WITHDRAW = 45
+    UPGRADE = 46
 
 
 class RequestState(StrEnum):
@@ -107,7 +110,7 @@ NEEDS: dict[int, Role] = {
 }
 """The role that a caller needs for these calls in group 0. For all other calls see `shardkv.protocol.NEEDS`."""
 
-CHANGES = frozenset((Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE))
+CHANGES = frozenset((Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE, Control.UPGRADE))
 
 
 def checked_request(value: Any) -> bytes:
@@ -167,6 +170,9 @@ def check_change(method: int, args: list[Any]) -> None:
             request, shard, gid = array(args, 3)
             checked_shard(shard)
             checked_gid(gid)
+        case Control.UPGRADE:
+            request, level = array(args, 2)
+            checked_level(level)
         case _:
             raise CodecError(f"method {method!r:.40} is not a change")
     checked_request(request)
@@ -348,6 +354,12 @@ class ControllerClient:
     async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:
         """Report the addresses of a group's peers, {name: address}."""
         await self._call(Control.REPORT, [gid, dict(names)], 0, deadline_s)
+
+
+async def upgrade(client: ControllerClient, level: int, deadline_s: float | None = CHANGE_DEADLINE_S) -> None:
+    """Raise the cluster's level (`shardkv.ctrler.upgrade`). The caller must have seen that all peers offer it. Raises
+    `Refused`, `Maybe` and `Unavailable`; it may be repeated after each."""
+    await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
 
 
 def _listed(groups: Mapping[int, Sequence[str]]) -> list[list[Any]]:

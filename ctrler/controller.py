@@ -72,8 +72,10 @@ from shardkv.ctrler.moves import (
     UnreachableGroup,
     finish_cleanup,
 )
+from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.router import Routing
 from shardkv.store.failpoints import remote_step
 from shardkv.tokens import TOKENS_MAX, Grant
@@ -162,6 +164,7 @@ class Controller:
     * `now`: its clock, for the ages in `status`.
     * `page_bytes`: about how much of a shard is copied at a time.
     * `cleans`: whether a change returns only after the old copies are deleted. Otherwise call `clean` afterwards.
+    * `level`: the cluster's level. It must not rise while a change runs (`shardkv.ctrler.upgrade`).
     """
 
     def __init__(
@@ -176,7 +179,9 @@ class Controller:
         page_bytes: int = MAX_PAGE_BYTES,
         cluster: bytes = b"",
         cleans: bool = True,
+        level: Callable[[], int] = lambda: LEVEL,
     ) -> None:
+        self._level = level
         self.store = store
         self.shards = shards
         self._cluster = cluster
@@ -383,16 +388,24 @@ class Controller:
             return now if now.change is not None and now.change.nonce == nonce else None
 
     async def _check_identity(self, gid: int) -> None:
-        """Refuse a new group if other servers answer at its addresses. A silent group may join: its shards wait for
-        it."""
+        """Refuse a new group if other servers answer at its addresses, or if it cannot take the cluster's level. A silent
+        group may join: its shards wait for it."""
         group = await self._group(gid)
+        attempt_s = ITSELF_S / max(1, len(group.addresses))
         try:
-            await group.call(Method.STATUS, [], deadline_s=ITSELF_S, attempt_s=ITSELF_S / max(1, len(group.addresses)))
+            await group.call(Method.STATUS, [], deadline_s=ITSELF_S, attempt_s=attempt_s)
+            if self._level() > FIRST_LEVEL:
+                with suppress(Unavailable):  # then its first shard raises it
+                    await raise_group(group, self._level(), ITSELF_S, attempt_s)
         except Unavailable:
             if group.wrong_servers:
                 raise Refused(
                     f"group {gid} is not at these addresses: {'; '.join(sorted(group.wrong_servers.values()))}"
                 ) from None
+
+    async def groups(self, config: ShardConfig) -> list[ShardGroup]:
+        """Clients of the groups of a configuration."""
+        return [await self._group(gid) for gid in sorted(config.groups)]
 
     async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
         """Cancel the running change, or only if its number is `num`. Returns its number. The controller that carries
@@ -452,7 +465,7 @@ class Controller:
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         old, num = state.current, change.config.num
         moves = await self._moves(old, change.config)
-        mover = Mover(change, _StoredChange(self, state), self._note_step, self._now, self._page_bytes)
+        mover = Mover(change, _StoredChange(self, state), self._note_step, self._now, self._page_bytes, self._level())
         stay = await self._for_each(moves, mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}

@@ -15,6 +15,9 @@ known in these cases:
 
 Otherwise the shard goes to the target, or the change waits for the target's answer.
 
+**No shard moves between levels.** The commands name the cluster's level, and a group of another one refuses them. A
+group that is behind is raised then (`shardkv.ctrler.upgrade`).
+
 **A shard that still holds keys can't be unassigned.** If a change leaves it without an owner, the source refuses, and
 the change is cancelled.
 """
@@ -38,6 +41,7 @@ from shardkv.protocol import (
     Code,
     DeleteShard,
     Freeze,
+    Handover,
     Install,
     InstallChunk,
     Keep,
@@ -53,6 +57,7 @@ from shardkv.protocol import (
     unpack_summary,
 )
 from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shards import State
 from shardkv.store.failpoints import remote_step
 
@@ -67,6 +72,7 @@ STEPS = {
     "copy": remote_step("move.copy", "a page of a shard to the target"),
     "install": remote_step("move.install", "the target serves a shard"),
     "withdraw": remote_step("move.withdraw", "the target of a cancelled change deletes its copy of a shard"),
+    "upgrade": remote_step("move.upgrade", "a group that is behind takes the cluster's level"),
     "keep": remote_step("move.keep", "the source of a cancelled change serves a shard again"),
 }
 """The failpoints of each step."""
@@ -207,6 +213,14 @@ class StoredChange(Protocol):
         ...
 
 
+def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
+    """Why a group is not at this level, from its reply to PEER_UPGRADE; "" if it is."""
+    if reply.code is Code.OK:
+        return ""
+    why = str(reply.fields[0]) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
+    return f"group {group.gid} cannot take the cluster's level {level}: {why}"
+
+
 # --- one change ------------------------------------------------------------------------------------------------------
 
 
@@ -220,7 +234,9 @@ class Mover:
         report_step: Callable[[MoveStep | None, int], None],
         now: Callable[[], float],
         page_bytes: int = MAX_PAGE_BYTES,
+        level: int = LEVEL,
     ) -> None:
+        self._level = level
         self.change = change
         self.num = change.config.num
         self._stored = stored
@@ -363,9 +379,27 @@ class Mover:
         rows = reply.fields[0] if reply.code is Code.OK else []
         return any(row[:3] == [shard, State.FROZEN.name.lower(), self.num] for row in rows)
 
-    async def _command(
-        self, group: ShardGroup, step: str, command: Freeze | InstallChunk | Install | DeleteShard | Keep
-    ) -> Reply:
+    async def _command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
+        if not isinstance(command, Handover):
+            return await self._commit(group, step, command)
+        command = command._replace(level=self._level)
+        reply = await self._commit(group, step, command)
+        if reply.code is not Code.BAD_REQUEST or self._level == FIRST_LEVEL:
+            return reply
+        await self._upgrade(group, command.shard)
+        return await self._commit(group, step, command)
+
+    async def _upgrade(self, group: ShardGroup, shard: int) -> None:
+        """Raise a group to the cluster's level, if it is behind."""
+
+        async def ask(patience_s: float) -> list[Any]:
+            return await group.call(Method.PEER_UPGRADE, [self._level], deadline_s=patience_s, attempt_s=patience_s)
+
+        self._begin_step(group, shard, "upgrade")
+        if why := upgrade_refusal(await self._call_until_answered(group, shard, "upgrade", ask, 0), group, self._level):
+            raise UnexpectedReply(f"change {self.num}, shard {shard}: {why}")
+
+    async def _commit(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
         shard = command.shard
         data = encode_command(command)
         self._begin_step(group, shard, step)

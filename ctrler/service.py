@@ -47,6 +47,7 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
 from shardkv.ctrler.moves import UnexpectedReply
+from shardkv.ctrler.upgrade import raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.host import Event, PeerHost, PeerSpec, create_peer, run_hosts, wall_ms
@@ -54,6 +55,7 @@ from shardkv.kv_machine import KvMachine, VersionedMachine
 from shardkv.kvsrv_host import KvServerHost, create_kvsrv
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, decode_reply, error
 from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RpcClient
@@ -151,6 +153,7 @@ class ControllerService:
         nonce: bytes,
         shards: int,
         wall_ms: Callable[[], int],
+        level: Level,
         page_bytes: int = MAX_PAGE_BYTES,
         cluster: bytes = b"",
         on_event: Callable[[dict[str, Any]], None] = lambda event: None,
@@ -169,7 +172,9 @@ class ControllerService:
             page_bytes=page_bytes,
             cluster=cluster,
             cleans=False,
+            level=level.committed,
         )
+        self._level = level
         self._not_leader = not_leader
         self._wall_ms = wall_ms
         self._on_event = on_event
@@ -489,6 +494,10 @@ class ControllerService:
     async def _carry_out(self, request: Request) -> list[Any]:
         args = request.args
         match request.method:
+            case Control.UPGRADE:
+                current = (await self.controller.init_controller()).current
+                await raise_cluster(self._level, await self.controller.groups(current), args[1])
+                return [int(Code.OK), current.num]
             case Control.INIT:
                 num = await self.controller.init_config(checked_groups(args[1]), args[0])
             case Control.JOIN:
@@ -562,6 +571,7 @@ async def run_controller(spec: PeerSpec, *, on_event: Callable[[Event], None], s
             shards=spec.shards,
             cluster=spec.cluster,
             wall_ms=wall_ms,
+            level=host.level,
             on_event=on_event,
         )
 

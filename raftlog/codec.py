@@ -1,7 +1,7 @@
 """How values and messages are encoded, on the network and on disk: as CBOR arrays.
 
-    entry       [term, index, kind, version, time_ms, data]
-    membership  [[[id, incarnation], ...] voters, [...] learners]
+    entry       [term, index, kind, level, time_ms, data]
+    membership  [[[id, incarnation], ...] voters, [...] learners, level]    without the level if it is 1
     hard state  [term, vote | null, commit, mode, recover_to, highest, log_end]    the last three are positions
     position    [term, index]
     message     [number of its class, its fields in order ...]
@@ -35,6 +35,8 @@ from shardkv.raftlog.messages import (
     VoteReply,
 )
 from shardkv.raftlog.types import (
+    FIRST_LEVEL,
+    LEVEL,
     MAX_ENTRY_BYTES,
     Entry,
     EntryKind,
@@ -212,7 +214,7 @@ def pack_entry(entry: Entry) -> list[Any]:
         entry.id.term,
         entry.id.index,
         int(entry.kind),
-        entry.version,
+        entry.level,
         entry.time_ms,
         entry.data,
     ]
@@ -223,34 +225,37 @@ _MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 
 
 def unpack_entry(value: Any) -> Entry:
-    """Decode an entry. Raises `CodecError`, also if its data is too long, or is an invalid membership."""
-    term, index, kind, version, time_ms, data = array(value, 6)
-    for number in (term, index, version, time_ms):
+    """Decode an entry. Raises `CodecError`, also if its data is too long, or is an invalid membership. The data of an
+    unknown level is not looked at: the caller must refuse such an entry."""
+    term, index, kind, level, time_ms, data = array(value, 6)
+    for number in (term, index, level, time_ms):
         if type(number) is not int or not 0 <= number < MAX_INT:
             raise CodecError(f"not an integer in range: {shown(number)}")
     if type(kind) is not int or kind not in _KINDS:
         raise CodecError(f"unknown kind of entry: {shown(kind)}")
     if len(_bytes(data)) > MAX_ENTRY_BYTES:
         raise CodecError(f"an entry has {len(data)} bytes; at most {MAX_ENTRY_BYTES} are allowed")
-    if kind == _MEMBERSHIP:
-        unpack_membership(loads(data))
-    return Entry(LogId(term, index), _KINDS[kind], data, time_ms, version)
+    if kind == _MEMBERSHIP and level <= LEVEL and unpack_membership(loads(data)).level != level:
+        raise CodecError(f"an entry of level {level} has a membership of another level")
+    return Entry(LogId(term, index), _KINDS[kind], data, time_ms, level)
 
 
 def pack_membership(membership: Membership) -> list[Any]:
     """Encode a membership."""
-    return [[list(m) for m in membership.voters], [list(m) for m in membership.learners]]
+    members = [[list(m) for m in membership.voters], [list(m) for m in membership.learners]]
+    return members if membership.level == FIRST_LEVEL else [*members, membership.level]
 
 
 def unpack_membership(value: Any) -> Membership:
-    """Decode a membership. Raises `CodecError`."""
+    """Decode a membership. Raises `CodecError`. One of an unknown level may have more fields."""
 
     def members(items: Any) -> tuple[Member, ...]:
         return tuple(Member(_int(i), _int(n)) for i, n in (array(m, 2) for m in array(items)))
 
-    voters, learners = array(value, 2)
+    level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
+    voters, learners = array(value, None if level > LEVEL else 3 if level > FIRST_LEVEL else 2)[:2]
     try:
-        return Membership(members(voters), members(learners))
+        return Membership(members(voters), members(learners), level)
     except CodecError:
         raise
     except ValueError as error:

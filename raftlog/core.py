@@ -30,6 +30,7 @@ other effects:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from random import Random
 from typing import Any, assert_never
 
@@ -344,6 +345,21 @@ class RaftCore:
         membership = leadership.with_incarnation(state.membership, peer, incarnation)
         (outcome,) = leadership.propose(state, state.role, [leadership.membership_proposal(membership, time_ms)], now)
         return outcome if isinstance(outcome, LogId) else f"not taken: {outcome.name.lower()}"
+
+    def propose_level(self, level: int, time_ms: int, now: float) -> None:
+        """Append the membership with a higher level (see `shardkv.raftlog.levels`). Does nothing if the log has that
+        level, or if it cannot be done now."""
+        state = self.state
+        state.at(now)
+        self._check_quorum(now)
+        role = state.role
+        if (
+            isinstance(role, Leader)
+            and state.membership.level < level
+            and leadership.may_change_membership(state, role)
+        ):
+            raised = leadership.membership_proposal(replace(state.membership, level=level), time_ms)
+            leadership.propose(state, role, [raised], now)
 
     # --- the disk ------------------------------------------------------------------------------------------------
 

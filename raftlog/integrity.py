@@ -19,14 +19,14 @@ the damaged copy up.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import trio
 
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Envelope, StateHash
-from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, index_key, write_base
+from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
 from shardkv.store.engine import CorruptRecord, EngineFenced, WriteTxn
 from shardkv.store.failpoints import durable_step
@@ -263,7 +263,7 @@ class Scrub:
                 case b"intent" | b"disks":  # a voter does not need the disk ids
                     txn.delete("meta", key)
                 case _ if key == KEY and stamp is not None:
-                    write_stamp(txn, stamp)
+                    write_stamp(txn, replace(stamp, version=format_of(log.membership.level)))
                 case _:
                     pass
 

@@ -2,7 +2,7 @@
 
 The functions change the `Leader` role and the core's state. The sections are in the order in which a leader needs
 them: the beginning of a term, proposals, sending entries, replies and commit, heartbeats, reads, handing over. The
-last section is about a member whose disk was lost.
+last section is about the membership.
 
 **The rule of this module**: a leader trusts only what a majority has confirmed. An entry is committed when a majority
 has it on disk, and the leader counts itself only after its own save. A read is answered when a majority has confirmed
@@ -16,7 +16,7 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import Any
 
-from shardkv.raftlog.codec import dumps, pack_membership
+from shardkv.raftlog.codec import dumps, loads, pack_membership, unpack_membership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, SnapshotReply, TransferNow
 from shardkv.raftlog.state import (
     LOST_PROBE,
@@ -106,7 +106,11 @@ def proposal_room_bytes(state: CoreState) -> int:
 def _append(state: CoreState, leader: Leader, proposals: Sequence[Proposal]) -> list[LogId]:
     end_idle(state, leader)
     first = state.log.last.index + 1
-    entries = [Entry(LogId(state.term, first + i), p.kind, p.data, p.time_ms) for i, p in enumerate(proposals)]
+    entries, level = [], state.membership.level
+    for index, (data, time_ms, kind) in enumerate(proposals, first):
+        if kind is EntryKind.MEMBERSHIP:
+            level = unpack_membership(loads(data)).level
+        entries.append(Entry(LogId(state.term, index), kind, data, time_ms, level))
     state.log.append(entries)
     state.durability.appended(first)
     return [e.id for e in entries]
@@ -565,7 +569,12 @@ def _other_voters(state: CoreState, leader: Leader) -> list[tuple[PeerId, Progre
     return [(peer, p) for peer, p in leader.progress.items() if state.membership.is_voter(peer)]
 
 
-# --- replacing a peer whose disk was lost ----------------------------------------------------------------------------
+# --- changing the membership -----------------------------------------------------------------------------------------
+
+
+def may_change_membership(state: CoreState, leader: Leader) -> bool:
+    """One change at a time, and none before an entry of this term is committed."""
+    return state.commit >= max(leader.term_start, state.log.membership_since)
 
 
 def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnation: int, now: float) -> str:
@@ -580,7 +589,7 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
         return f"a group of {len(membership.voters)} has no majority without peer {peer}: it cannot replace this peer safely"
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
-    if state.commit < leader.term_start or state.commit < state.log.membership_since:
+    if not may_change_membership(state, leader):
         return "the leader or the membership has just changed: try again in a moment"
     if now - leader.progress[peer].heard < state.config.election_max_s:
         return f"peer {peer} is still running: stop it first"

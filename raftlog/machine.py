@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
-from shardkv.raftlog.types import LogId, PeerId
+from shardkv.raftlog.types import LEVEL, LogId, PeerId
 from shardkv.store.engine import ReadTxn, WriteTxn
 
 if TYPE_CHECKING:
@@ -74,12 +74,23 @@ def operation_of(item: Any) -> Operation:
     raise CodecError(f"no operation: {shown(item)}")
 
 
-class AppliedAt(NamedTuple):
-    """When an entry is applied. `time_ms` is the group's time, in ms since 1970. It is the same on all peers, and never
-    runs back (see `shardkv.raftlog.group_clock`). A state machine must use it instead of a clock."""
-
+class _PositionAndTime(NamedTuple):
     position: LogId
     time_ms: int = 0
+
+
+class AppliedAt(_PositionAndTime):
+    """When an entry is applied. `time_ms` is the group's time, in ms since 1970. It is the same on all peers, and never
+    runs back (see `shardkv.raftlog.group_clock`). A state machine must use it instead of a clock. It unpacks into
+    `position` and `time_ms`. `level` is the entry's (see `shardkv.raftlog.levels`)."""
+
+    level: int = LEVEL
+
+    def __new__(cls, position: LogId, time_ms: int = 0, level: int = LEVEL) -> AppliedAt:
+        at = super().__new__(cls, position, time_ms)
+        if level != LEVEL:
+            at.level = level
+        return at
 
 
 class Alarm(NamedTuple):

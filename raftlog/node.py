@@ -39,14 +39,30 @@ from shardkv.raftlog.machine import (
     encode_operations,
     plain,
 )
-from shardkv.raftlog.messages import AppendEntries, Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace, StateHash
+from shardkv.raftlog.messages import (
+    AppendEntries,
+    Envelope,
+    Message,
+    SnapshotChunk,
+    SnapshotReply,
+    SnapshotSpace,
+    StateHash,
+)
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.reads import NodeReads
 from shardkv.raftlog.rsm import FLUSH_BYTES, Backlog, Maintenance, Rsm
 from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
-from shardkv.raftlog.storage import CorruptLog, JournalRecord, read_batch, write_journal, write_save
-from shardkv.raftlog.types import ZERO, LogId, Membership, Mode, PeerId, Proposal, Role
+from shardkv.raftlog.storage import (
+    CorruptLog,
+    JournalRecord,
+    UnknownLevel,
+    check_level,
+    read_batch,
+    write_journal,
+    write_save,
+)
+from shardkv.raftlog.types import LEVEL, ZERO, LogId, Membership, Mode, PeerId, Proposal, Role
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer
 from shardkv.store.failpoints import durable_step
 
@@ -191,6 +207,15 @@ LAST = durable_step("last", "the last lines of a stopping peer's journal")
 
 class StorageStalled(StoreError):
     """A save took longer than `storage_stall_s`."""
+
+
+def _check_levels(message: Message) -> None:
+    """Raise `UnknownLevel` if the message brings something that this program must not store."""
+    if type(message) is AppendEntries:
+        for entry in message.entries:
+            check_level(entry)
+    elif type(message) is SnapshotChunk and message.membership.level > LEVEL:
+        raise UnknownLevel("the leader's snapshot", message.membership.level)
 
 
 class Node:
@@ -348,6 +373,11 @@ class Node:
         outcome = self.core.replace_member(peer, incarnation, self.time_ms(), self.clock())
         self._ring()
         return outcome
+
+    def propose_level(self, level: int) -> None:
+        """See `RaftCore.propose_level`; use `shardkv.raftlog.levels.GroupLevel`."""
+        self.core.propose_level(level, self.time_ms(), self.clock())
+        self._ring()
 
     def formed(self) -> None:
         """See `shardkv.raftlog.membership`."""
@@ -524,7 +554,9 @@ class Node:
             self._backlog.begin_turn()
         core = self.core
         for _ in range(min(len(self._inbox), self.limits.inbox_slice)):
-            core.step(self._inbox.popleft(), self.clock())
+            envelope = self._inbox.popleft()
+            _check_levels(envelope.message)
+            core.step(envelope, self.clock())
         self._read_entries()
         self._follow_alarm()
         self._propose()

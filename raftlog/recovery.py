@@ -45,6 +45,7 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     JournalRecord,
     StateLost,
+    check_level,
     hard_copies,
     index_key,
     journal_record,
@@ -65,7 +66,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, InitialState, LogId, Membership, Mode
 from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
-from shardkv.store.stamp import upgrade_stamp
+from shardkv.store.stamp import PLAIN_VERSION, raise_stamp
 
 START = durable_step("start", "the number of starts")
 REDO = durable_step("start.redo", "an interrupted installation is finished")
@@ -96,7 +97,7 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
     hard = replace(initial.hard, log_end=last, highest=max(initial.hard.highest, last))
     with log.write() as wtxn:
         START.begin.reach()
-        upgrade_stamp(wtxn)
+        raise_stamp(wtxn, PLAIN_VERSION)
         wtxn.put("meta", b"boot", dumps(boot))
         write_hard(wtxn, hard)
         told = [JournalRecord(time_ms, boot, f"repaired: {note:.200}", hard.term, None) for note in notes]
@@ -168,6 +169,7 @@ def read_initial_state(txn: ReadTxn, applied: LogId) -> InitialState:
     entries = tuple(read_entries(txn))
     last = base
     for entry in entries:
+        check_level(entry)
         if entry.id.index != last.index + 1 or entry.id.term < last.term:
             raise CorruptLog(f"entry {entry.id} does not follow {last}")
         last = entry.id
@@ -274,6 +276,7 @@ def _walk(txn: ReadTxn, start: bytes, found: _Entries) -> bytes | None:
             except CodecError as error:
                 found.bad.append(Finding("entries", key, str(error)))
                 continue
+            check_level(entry)
             if entry.index == index:
                 found.good[index] = entry
             else:

@@ -51,6 +51,7 @@ from shardkv.raftlog.machine import (
 from shardkv.raftlog.sessions import SESSIONS_MAX, Sessions
 from shardkv.raftlog.storage import (
     SlotEngine,
+    check_level,
     read_applied,
     read_slot,
     read_time,
@@ -187,9 +188,10 @@ class Rsm:
         self.waiters[at.index] = Waiter(at.term, operations, done)
 
     def apply(self, entries: Sequence[Entry], membership_at: Callable[[int], Membership]) -> None:
-        """Apply committed entries in order, and tell those who wait for them."""
+        """Apply committed entries in order, and tell those who wait for them. Raises `UnknownLevel`."""
         for entry in entries:
             assert entry.id.index == self.applied.index + 1, f"applying {entry.id} after {self.applied}"
+            check_level(entry)
             waiter = self.waiters.pop(entry.id.index, None)
             ours = waiter if waiter is not None and waiter.term == entry.id.term else None
             if entry.kind is EntryKind.COMMAND:
@@ -217,7 +219,7 @@ class Rsm:
                 operations = decode_operations(entry.data)
             except CodecError:
                 return [BAD_ENTRY]
-        at = AppliedAt(entry.id, self.time_ms)
+        at = AppliedAt(entry.id, self.time_ms, entry.level)
         return [self._sessions.apply(operation, at) for operation in operations]
 
     def fail_waiters(self, first: int, why: str) -> None:

@@ -495,6 +495,11 @@ class CoreState:
     def membership(self) -> Membership:
         return self.log.membership
 
+    @property
+    def committed_level(self) -> int:
+        """The level at the commit index. A higher one in the log may still be truncated."""
+        return self.log.membership_at(max(self.commit, self.log.base.index)).level
+
     def hard(self, commit: int) -> HardState:
         """The hard state to save, with this commit index."""
         ends = self.durability.log_end

@@ -26,6 +26,8 @@ Payloads are the CBOR arrays of `shardkv.raftlog.codec`. The store adds a checks
   state/, in one transaction; (2) move the log's base and delete `intent`, in one transaction; (3) acknowledge the
   snapshot. If a start finds an `intent`, it repeats step 2 if step 1 was done. Otherwise it deletes the `intent`.
 
+* *The stamp* of a database has the format of the highest level that was ever stored in it (`mark_level`).
+
 Anything else is damage. `shardkv.raftlog.recovery` repairs it or refuses to start.
 
 **Why there are two copies of the hard state.** The hard state holds the peer's term and vote. Without them the peer
@@ -59,9 +61,9 @@ from shardkv.raftlog.codec import (
     unpack_membership,
 )
 from shardkv.raftlog.state import Save
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
-from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
-from shardkv.store.stamp import owner_of
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
+from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, FormatMismatch, ReadTxn, StoreError, WriteTxn
+from shardkv.store.stamp import PLAIN_VERSION, owner_of, raise_stamp
 
 T = TypeVar("T")
 
@@ -71,7 +73,7 @@ LOG_TABLES = ("meta", "entries", "journal")
 HARD_COPY = bytes(8)
 """The key of the second copy of the hard state, in the journal."""
 
-EMPTY = Membership(())
+EMPTY = Membership((), level=FIRST_LEVEL)
 """The membership before entry 1."""
 
 
@@ -86,6 +88,35 @@ class HardStateLost(CorruptLog):
 
 class StateLost(StoreError):
     """state/ cannot be used. Put an empty one in its place and start again: the log or another peer has everything."""
+
+
+class UnknownLevel(FormatMismatch):
+    """Something has a level whose rules this program does not know (`shardkv.raftlog.levels`)."""
+
+    def __init__(self, what: str, level: int) -> None:
+        super().__init__(f"{what} has level {level}, but this program offers levels up to {LEVEL}: use a newer program")
+
+
+def check_level(entry: Entry) -> None:
+    """Raise `UnknownLevel` unless this program can apply the entry."""
+    if not FIRST_LEVEL <= entry.level <= LEVEL:
+        raise UnknownLevel(f"entry {entry.term}:{entry.index}", entry.level)
+
+
+def format_of(level: int) -> int:
+    """The format of a database that holds something of this level."""
+    return PLAIN_VERSION + level - FIRST_LEVEL
+
+
+def level_of(version: int) -> int:
+    """The inverse of `format_of`. Older formats have the first level."""
+    return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
+
+
+def mark_level(txn: WriteTxn, level: int) -> None:
+    """This transaction stores something of this level: keep programs out that do not offer it."""
+    if level > FIRST_LEVEL:
+        raise_stamp(txn, format_of(level))
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +142,7 @@ def index_key(index: int) -> bytes:
 
 def bootstrap_entry(membership: Membership) -> Entry:
     """Entry 1 of a group. It is equal on all peers."""
-    return Entry(LogId(1, 1), EntryKind.MEMBERSHIP, dumps(pack_membership(membership)))
+    return Entry(LogId(1, 1), EntryKind.MEMBERSHIP, dumps(pack_membership(membership)), 0, membership.level)
 
 
 def fill_log(txn: WriteTxn, membership: Membership) -> None:
@@ -213,6 +244,7 @@ def read_hard(txn: ReadTxn) -> HardState:
 
 def write_base(txn: WriteTxn, base: LogId, membership: Membership) -> None:
     """Write the position of the last compacted entry, and the membership there."""
+    mark_level(txn, membership.level)
     txn.put("meta", b"base", dumps([pack_log_id(base), pack_membership(membership)]))
 
 
@@ -228,6 +260,7 @@ def read_boot(txn: ReadTxn) -> int:
 
 def write_applied(txn: WriteTxn, applied: LogId, membership: Membership, state_hash: bytes) -> None:
     """Write the applied position. This must be in the same transaction as the effects."""
+    mark_level(txn, membership.level)
     txn.put("meta", b"applied", dumps([pack_log_id(applied), pack_membership(membership), state_hash]))
 
 
@@ -318,6 +351,8 @@ def journal_record(key: bytes, payload: bytes) -> JournalRecord:
 def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = True) -> None:
     """Write entries after the last stored one. With `append=False` they may go anywhere."""
     for entry in entries:
+        if entry.kind is EntryKind.MEMBERSHIP:
+            mark_level(txn, entry.level)
         txn.put("entries", index_key(entry.id.index), dumps(pack_entry(entry)), append=append)
 
 
@@ -376,6 +411,7 @@ def write_compaction(txn: WriteTxn, base: LogId, membership: Membership, first: 
 
 def write_intent(txn: WriteTxn, at: LogId, membership: Membership) -> None:
     """Step 0 of an installation."""
+    mark_level(txn, membership.level)
     txn.put("meta", b"intent", dumps([pack_log_id(at), pack_membership(membership)]))
 
 

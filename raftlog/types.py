@@ -46,18 +46,22 @@ class EntryKind(IntEnum):
     """A `Membership`. A peer uses it as soon as the entry is in its log."""
 
 
-ENTRY_VERSION = 1
-"""The format version of new entries."""
+FIRST_LEVEL = 1
+"""The level of version 0.1.0."""
+
+LEVEL = 2
+"""The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
 
 
 class Entry(NamedTuple):
-    """One entry of the log. `time_ms` is the group's time in ms since 1970 (see `shardkv.raftlog.group_clock`), or 0."""
+    """One entry of the log. `time_ms` is the group's time in ms since 1970 (see `shardkv.raftlog.group_clock`), or 0.
+    `level` says by which rules it is applied."""
 
     id: LogId
     kind: EntryKind
     data: bytes
     time_ms: int = 0
-    version: int = ENTRY_VERSION
+    level: int = LEVEL
 
     @property
     def index(self) -> int:  # type: ignore[override]  # hides tuple.index, which nobody calls
@@ -91,7 +95,8 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The members of a group. Voters elect leaders and commit entries; learners only receive the log.
+    """The members of a group, and the level of its entries from here on. Voters elect leaders and commit entries;
+    learners only receive the log.
 
     The membership is stored in the log and nowhere else. It applies as soon as its entry is appended, and no longer
     if the entry is truncated.
@@ -101,6 +106,7 @@ class Membership:
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
+    level: int = LEVEL
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
     """All members, voters first."""

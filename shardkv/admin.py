@@ -1,7 +1,7 @@
 """The calls about a peer itself: who it is, how it is, and what an operator can ask of it.
 
     method           arguments              fields of the OK reply
-    PEER_INFO        []                     [{name cluster gid peer incarnation controllers boot}]
+    PEER_INFO        []                     [{name cluster gid peer incarnation controllers boot version level level_max}]
     PEER_STATUS      []                     [{...}]: the keys are below
     PEER_TRANSFER    [peer]                 [whether the leader begins to hand over to this peer]
     PEER_REPLACE     [peer, incarnation]    [[term, index]]: the group accepts a new disk for a lost one, and the
@@ -11,10 +11,14 @@
                                             (`shardkv.store.failpoints`)
     PEER_DISK_IDS    []                     [formed, [[peer, disk id] ...]]: what the peer knows of its group's disks
                                             (`shardkv.raftlog.membership`)
+    PEER_UPGRADE     [level]                []: the group is at this level, or a higher one (`shardkv.raftlog.levels`)
     PEER_VIEW        see `shardkv.disk_views`
 
-Only the leader answers PEER_REPLACE, and only if the caller names the group. If it refuses, the reply is REFUSED with
-the reason. A peer refuses PEER_FAILPOINTS unless it was started for them.
+`version` is that of the peer's program, and `level_max` the highest level that it offers. `level` is the group's, as
+far as the peer knows.
+
+Only the leader answers PEER_REPLACE and PEER_UPGRADE, and only if the caller names the group. If it refuses, the reply
+is REFUSED with the reason. A peer refuses PEER_FAILPOINTS unless it was started for them.
 
 PEER_STATUS returns the keys of PEER_INFO and these:
 
@@ -45,11 +49,14 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from shardkv.disk_views import DiskViews
-from shardkv.protocol import Code, Method, error
+from shardkv.protocol import Code, Method, bad_request, checked_level, error
+from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.membership import ReplacementRefused, admit_replacement
 from shardkv.raftlog.net.base import Request, RpcClient
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import LEVEL, Mode
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
+from shardkv.version import VERSION
 
 if TYPE_CHECKING:
     from shardkv.host import PeerHost
@@ -74,6 +81,23 @@ def set_failpoints(specs: list[Any], *, allowed: bool) -> list[Any]:
     except BadFailpoint as problem:
         return error(Code.BAD_REQUEST, str(problem))
     return [int(Code.OK), [[p.name, p.what, p.spec, p.reached] for p in FAILPOINTS.values()]]
+
+
+def levels_of(level: Level) -> dict[str, Any]:
+    """The keys of PEER_INFO that an upgrade needs."""
+    return {"version": VERSION, "level": level.committed(), "level_max": LEVEL}
+
+
+async def answer_upgrade(level: Level, request: Request) -> None:
+    """Answer PEER_UPGRADE."""
+    try:
+        await level.raise_to(checked_level(array(request.args, 1)[0]))
+    except CodecError as problem:
+        request.reply(bad_request(problem))
+    except NotRaised as refusal:
+        request.reply(error(Code.MAYBE if refusal.later else Code.REFUSED, str(refusal)))
+    else:
+        request.reply([int(Code.OK)])
 
 
 def health(node: Node, shortage: str = "") -> str:
@@ -124,7 +148,7 @@ class Admin:
     def on_requests(self, requests: Sequence[Request]) -> None:
         """Answer callers that did not name a group."""
         for request in requests:
-            if request.method == Method.PEER_REPLACE or not self.on_request(request):
+            if request.method in (Method.PEER_REPLACE, Method.PEER_UPGRADE) or not self.on_request(request):
                 self.unknown(request)
 
     def on_request(self, request: Request) -> bool:
@@ -141,6 +165,8 @@ class Admin:
                 request.reply([int(Code.OK), began])
             case Method.PEER_REPLACE:
                 self._tasks.start_soon(self._replace, request)
+            case Method.PEER_UPGRADE:
+                self._tasks.start_soon(answer_upgrade, self._host.level, request)
             case Method.PEER_SHUTDOWN:
                 request.reply([int(Code.OK), True])
                 self._stop.set()
@@ -180,6 +206,7 @@ class Admin:
             "incarnation": spec.incarnation,
             "controllers": list(spec.controllers),
             "boot": self._host.node.core.state.boot,
+            **levels_of(self._host.level),
         }
 
     def status(self) -> dict[str, Any]:

@@ -38,11 +38,12 @@ from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S
 from shardkv.raftlog.sessions import apply_operation
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.storage import format_of, mark_level
+from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.server import GroupServer
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
-from shardkv.store.stamp import Stamp
+from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.store.writer import ThreadWriter
 
 # --- the folder ------------------------------------------------------------------------------------------------------
@@ -88,7 +89,7 @@ def open_folder(folder: Path) -> LmdbEngine:
 
 def _create(state: Path, tables: tuple[str, ...]) -> None:
     try:
-        LmdbEngine.create(state, tables, STAMP, lambda txn: None)
+        LmdbEngine.create(state, tables, STAMP, partial(mark_level, level=LEVEL))
     except CannotOpen:
         if not state.exists():  # otherwise another process was faster
             raise
@@ -96,11 +97,14 @@ def _create(state: Path, tables: tuple[str, ...]) -> None:
 
 def _open_now(folder: Path) -> LmdbEngine:
     """Open a folder to read and write its keys. Those whose time came while it was closed expire before the first
-    read."""
+    read. A folder has no peers to wait for, so it moves to the highest level at once."""
     engine, machine, now_ms = open_folder(folder), KvMachine(), _wall_ms()
     try:
         with engine.read() as view:
-            alarm = machine.alarm(view)
+            alarm, stamp = machine.alarm(view), read_stamp(view, str(folder / STATE))
+        if stamp.version < format_of(LEVEL):
+            with engine.write() as txn:
+                mark_level(txn, LEVEL)
         if alarm is not None and alarm.time_ms <= now_ms:
             with engine.write() as txn:
                 apply_operation(machine, txn, plain(alarm.command), AppliedAt(LogId(0, 0), now_ms))

@@ -37,6 +37,7 @@ from shardkv.raftlog.codec import array
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.integrity import Scrub
+from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
@@ -47,7 +48,7 @@ from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.node import Node, NodeLimits
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
-from shardkv.raftlog.types import ZERO, InitialState, LogId, Member, Membership
+from shardkv.raftlog.types import LEVEL, ZERO, InitialState, LogId, Member, Membership
 from shardkv.router import REPORT
 from shardkv.server import Extra, Gate, GroupServer
 from shardkv.shards import ShardRecord
@@ -108,6 +109,8 @@ class PeerSpec:
     """Where the peer answers monitors (`shardkv.metrics`)."""
     redis: Address | None = None
     """Where the peer answers Redis' clients (`shardkv.redis_server`)."""
+    level: int = LEVEL
+    """The level that a new group begins with, the same on all its peers. Later only the disk counts."""
 
     @property
     def name(self) -> str:
@@ -117,7 +120,7 @@ class PeerSpec:
     @property
     def membership(self) -> Membership:
         """The first members of the group. This is entry 1 of the log on all its peers."""
-        return Membership(tuple(Member(p, self.incarnations[p]) for p in sorted(self.incarnations)))
+        return Membership(tuple(Member(p, self.incarnations[p]) for p in sorted(self.incarnations)), level=self.level)
 
     @property
     def encrypt(self) -> bool | None:
@@ -353,6 +356,7 @@ class PeerHost:
         )
         # If a new state differs from the others again, the disk is not the reason. So do not replace it twice.
         self.node.comparison.heal = not self._made_anew
+        self.level = GroupLevel(self.node, lambda peer: self.tcp.offered(peer))
         self.scrub = Scrub(self.node, spec.stamp("log"), hurry=not initial.clean)
         async with TcpRpcClient(spec.cluster, spec.routes, spec.secret) as rpc, trio.open_nursery() as nursery:
             self.forming = Formation(self.node, self.disk_ids, partial(self._ask_disk_ids, rpc))
@@ -376,10 +380,7 @@ class PeerHost:
             nursery.start_soon(self.server.watchers.run)
             nursery.start_soon(self._watch)
             nursery.start_soon(views.run)
-            if spec.keep_exports:
-                exports = ExportKeeper(spec.directory, spec.export_command, spec.keep_exports, self._trouble)
-                self.node.maintenance.before_compaction = exports.before_compaction
-                nursery.start_soon(exports.run)
+            self._keep_exports(nursery)
             nursery.start_soon(self._form)
             nursery.start_soon(self._report_roles)
             nursery.start_soon(self.scrub.run)
@@ -388,6 +389,13 @@ class PeerHost:
             nursery.start_soon(self._stop_when, stop, nursery.cancel_scope)
             nursery.start_soon(self._stop_when, self.shrink, nursery.cancel_scope)
             await self.node.run()
+
+    def _keep_exports(self, nursery: trio.Nursery) -> None:
+        spec = self.spec
+        if spec.keep_exports:
+            exports = ExportKeeper(spec.directory, spec.export_command, spec.keep_exports, self._trouble)
+            self.node.maintenance.before_compaction = exports.before_compaction
+            nursery.start_soon(exports.run)
 
     def _records(self, shards: slice) -> list[ShardRecord]:
         return self.machine.records(self.rsm.view, shards)
@@ -407,6 +415,7 @@ class PeerHost:
             certificate=spec.certificate,
             encrypt=spec.encrypt,
             limits=spec.port,
+            level=self.level.committed,
         )
 
     async def _serve_redis(self, nursery: trio.Nursery, rpc: TcpRpcClient, access: Access | None) -> None:

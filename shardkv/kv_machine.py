@@ -15,7 +15,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from shardkv import versioned
+from shardkv import reasons, versioned
 from shardkv.config import shard_of
 from shardkv.protocol import (
     MAX_KEY_BYTES,
@@ -29,6 +29,7 @@ from shardkv.protocol import (
     Expire,
     ExpireStep,
     Freeze,
+    Handover,
     Install,
     InstallChunk,
     Keep,
@@ -51,6 +52,7 @@ from shardkv.protocol import (
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
+from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
@@ -184,7 +186,14 @@ class VersionedMachine:
                 self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
             if tick is not None:
                 reply.append(tick)
-            return dumps(reply) if type(found) is Transact else dumps_numbers(reply)
+            if type(found) is not Transact:
+                return dumps_numbers(reply)
+            return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+        if isinstance(found, Handover) and found.level != at.level:
+            why = (
+                f"this group is at level {at.level} and the move at level {found.level}: no shard moves between levels"
+            )
+            return dumps(error(Code.BAD_REQUEST, why))
         self._alarm_view = None
         if isinstance(found, Expire):
             more = self._expire(txn, at.time_ms)
@@ -196,6 +205,10 @@ class VersionedMachine:
         if self.watchers is not None:
             self.watchers.look_again(found.shard)
         return dumps(reply)
+
+    def for_client(self, reply: bytes) -> bytes:
+        """A reply of `apply` as it is sent."""
+        return reasons.worded(reply)
 
     def _begin(self, txn: ReadTxn, shard: int) -> versioned.Contents | ShardRecord:
         """The contents of a shard, to change them. If this group does not serve it, only its record."""

@@ -19,6 +19,7 @@ import trio
 
 from shardkv.kv_machine import VersionedMachine
 from shardkv.raftlog.group_clock import GroupClock
+from shardkv.raftlog.levels import check_offered
 from shardkv.raftlog.machine import (
     Alarm,
     Applied,
@@ -32,7 +33,8 @@ from shardkv.raftlog.machine import (
     plain,
 )
 from shardkv.raftlog.sessions import Sessions
-from shardkv.raftlog.types import LogId, PeerId
+from shardkv.raftlog.storage import mark_level
+from shardkv.raftlog.types import LEVEL, LogId, PeerId
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.watches import ChangesElsewhere, Watchers
@@ -57,11 +59,14 @@ class KvServer:
     """Applies operations one commit after another. It can be used in place of a Raft node (`ReplicatedStateMachine`).
     All calls come from the event loop's thread.
 
-    Invariant: the writer has at most one job. Operations that arrive in the meantime wait for the next one.
+    Invariant: the writer has at most one job with operations. Operations that arrive in the meantime wait for the next one.
     """
 
-    def __init__(self, machine: VersionedMachine, writer: Writer, wall_ms: Callable[[], int]) -> None:
-        """`wall_ms` is the time of day, in unix ms."""
+    def __init__(
+        self, machine: VersionedMachine, writer: Writer, wall_ms: Callable[[], int], level: int = LEVEL
+    ) -> None:
+        """`wall_ms` is the time of day, in unix ms. `level` is the one of the database's stamp."""
+        self._level = level
         self.machine = machine
         self._clock = GroupClock(trio.current_time, wall_ms)
         with writer.engine.read() as txn:
@@ -94,6 +99,22 @@ class KvServer:
     def time_ms(self) -> int:
         """See `ReplicatedStateMachine.time_ms`."""
         return self._clock.time_ms()
+
+    def committed(self) -> int:
+        """See `shardkv.raftlog.levels.Level`."""
+        return self._level
+
+    async def raise_to(self, level: int) -> None:
+        """See `shardkv.raftlog.levels.Level`."""
+        check_offered(level)
+        stored = trio.Event()
+
+        def done(_: None) -> None:
+            self._level = max(self._level, level)
+            stored.set()
+
+        self.writer.submit(lambda txn: mark_level(txn, level), done, WRITE)
+        await stored.wait()
 
     async def follow_alarms(self) -> None:
         """Do what the machine needs at certain times, for ever."""
@@ -142,7 +163,7 @@ class KvServer:
         batch = self._batch()
         self._committing = True
         self._count += 1
-        at = AppliedAt(LogId(0, self._count), self.time_ms())  # there is no log, so the position is only a counter
+        at = AppliedAt(LogId(0, self._count), self.time_ms(), self._level)  # without a log, it is only a counter
         watchers, changes = self.machine.watchers, ChangesElsewhere()
         self.machine.watchers = changes  # the others belong to this thread
 

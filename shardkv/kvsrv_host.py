@@ -4,11 +4,12 @@ of controllers to keep its configuration (`--store kvsrv`)."""
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import trio
 
-from shardkv.admin import RecentStatus, set_failpoints
+from shardkv.admin import RecentStatus, levels_of, set_failpoints
 from shardkv.disk_views import DiskViews
 from shardkv.host import Event, PeerSpec, Service, access_of, die, wall_ms, watch_tokens
 from shardkv.kv_machine import VersionedMachine, kvsrv_tables
@@ -20,16 +21,19 @@ from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.storage import level_of, mark_level
 from shardkv.server import Gate, GroupServer
 from shardkv.shards import ShardRecord
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
+from shardkv.store.stamp import read_stamp
 from shardkv.store.writer import ThreadWriter
 
 
 def create_kvsrv(spec: PeerSpec, machine: VersionedMachine) -> None:
     """Create the directory of a kvsrv. Raises `CannotOpen` if it exists."""
-    LmdbEngine.create(spec.directory / "state", kvsrv_tables(machine), spec.stamp("state"), lambda txn: None)
+    fill = partial(mark_level, level=spec.level)
+    LmdbEngine.create(spec.directory / "state", kvsrv_tables(machine), spec.stamp("state"), fill)
 
 
 class KvServerHost:
@@ -58,7 +62,9 @@ class KvServerHost:
         self.engine = open_shrunk(spec.directory / "state", kvsrv_tables(self.machine), spec.stamp("state"))
         make_ballast(spec.directory)
         self.writer = ThreadWriter(self.engine, self._fatal, name="state")
-        self.node = KvServer(self.machine, self.writer, wall_ms)
+        with self.engine.read() as txn:
+            level = level_of(read_stamp(txn, str(spec.directory / "state")).version)
+        self.node = self.level = KvServer(self.machine, self.writer, wall_ms, level)
         with self.engine.read() as txn:
             self.on_event(
                 {
@@ -191,6 +197,7 @@ class KvServerHost:
             "incarnation": spec.incarnation,
             "controllers": list(spec.controllers),
             "boot": None,
+            **levels_of(self.level),
             "role": "leader",
             "mode": "voter",
             "term": 0,

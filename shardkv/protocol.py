@@ -35,9 +35,9 @@ and their fields. The fields of an OK reply depend on the method:
     DELETE        [2, key, version | null]                       [version that was deleted]
     TRANSACT      [3, [check ...], [step ...], [step ...]]       [[all checks hold, result of each step ...]]
     EXPIRE        [4]                                            [whether more keys have expired]
-    FREEZE        [16, shard, num, gid, [address ...]]           [summary]
-    INSTALL_CHUNK [17, shard, num, after, entries]               [position]            or RESUME, INSTALLED
-    INSTALL       [18, shard, num, summary]                      []                    or RESUME
+    FREEZE        [16, shard, num, gid, [address ...], level]    [summary]
+    INSTALL_CHUNK [17, shard, num, after, entries, level]        [position]            or RESUME, INSTALLED
+    INSTALL       [18, shard, num, summary, level]               []                    or RESUME
     DELETE_SHARD  [19, shard, num]                               []                    or INSTALLED
     KEEP          [20, shard, num]                               []
     REVOKE        [21, shard, num]                               []
@@ -60,7 +60,8 @@ them or none. EXPIRE removes keys whose time is over. Only the leader itself pro
 `ttl` is in ms; null means that the key does not expire, and for PUT, -1 keeps what it has. A plain PUT ends the expiry.
 
 `num` is the number of the configuration that moves the shard. In
-FREEZE, `gid` and the addresses say where the shard goes.
+FREEZE, `gid` and the addresses say where the shard goes. `level` is the cluster's (`shardkv.raftlog.levels`), and left
+out if it is 1. A group of another level replies BAD_REQUEST, so no shard moves between levels.
 
 **To move a shard** from its source group to its target group, a controller sends:
 
@@ -103,7 +104,7 @@ from typing import Any, NamedTuple
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import MAX_COMMAND_BYTES
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES
 
 # --- requests --------------------------------------------------------------------------------------------------------
 
@@ -129,6 +130,7 @@ class Method(IntEnum):
     PEER_REPLACE = 73
     PEER_VIEW = 74
     PEER_DISK_IDS = 75
+    PEER_UPGRADE = 76
 
 
 NEEDS: dict[int, Role] = {
@@ -136,7 +138,7 @@ NEEDS: dict[int, Role] = {
     **dict.fromkeys((Method.TTL, Method.WATCH), Role.READ),
     **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS), Role.READ),
     Method.WRITE: Role.WRITE,
-    **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS), Role.PEER),
+    **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS, Method.PEER_UPGRADE), Role.PEER),
 }
 """The role that a caller needs for each call. All other calls need ADMIN."""
 
@@ -238,6 +240,11 @@ def checked_shard(value: Any) -> int:
 def checked_num(value: Any) -> int:
     """Return `value` if it can be the number of a configuration that moves shards."""
     return checked_int(value, 1, MAX_NUM, "the number of a change")
+
+
+def checked_level(value: Any) -> int:
+    """Return `value` if it can be a level that a group is raised to, in this program or a later one."""
+    return checked_int(value, FIRST_LEVEL + 1, 1 << 16, "a level")
 
 
 def checked_position(value: Any) -> bytes:
@@ -439,6 +446,7 @@ class Freeze(NamedTuple):
     num: int
     gid: int
     addresses: tuple[str, ...]
+    level: int = LEVEL
 
 
 class InstallChunk(NamedTuple):
@@ -448,6 +456,7 @@ class InstallChunk(NamedTuple):
     num: int
     after: bytes
     entries: bytes
+    level: int = LEVEL
 
 
 class Install(NamedTuple):
@@ -456,6 +465,7 @@ class Install(NamedTuple):
     shard: int
     num: int
     summary: Summary
+    level: int = LEVEL
 
 
 class DeleteShard(NamedTuple):
@@ -482,6 +492,9 @@ class Revoke(NamedTuple):
 KeyCommand = Put | Delete | Transact
 """The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY` says what they do."""
 
+Handover = Freeze | InstallChunk | Install
+"""The commands that take a shard from one group to another."""
+
 Command = KeyCommand | Expire | Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke
 
 
@@ -490,6 +503,8 @@ def encode_command(command: Command) -> bytes:
     if isinstance(command, Transact):
         return dumps([int(Tag.TRANSACT), *_parts(command)])
     fields: tuple[Any, ...] = command
+    if isinstance(command, Handover) and command.level == FIRST_LEVEL:
+        fields = fields[:-1]
     return dumps([_TAGS[type(command)], *(list(field) if isinstance(field, tuple) else field for field in fields)])
 
 
@@ -543,6 +558,8 @@ def _build(items: list[Any]) -> Command:
     if type(tag) is not int or tag not in _COMMANDS:
         raise CodecError(f"unknown command {shown(tag)}")
     kind, build = _COMMANDS[tag]
+    if kind in (Freeze, InstallChunk, Install):
+        items = [*items, FIRST_LEVEL] if len(items) == len(kind._fields) else [*items[:-1], checked_level(items[-1])]
     if len(items) != len(kind._fields) + 1:
         raise CodecError(f"command {tag} with {len(items) - 1} fields, not {len(kind._fields)}")
     return build(*items[1:])
@@ -606,20 +623,18 @@ def _transact(checks: Any, steps: Any, otherwise: Any, step: Callable[[Any], Ste
     return Transact(tuple(map(_check, checks)), tuple(map(step, steps)), tuple(map(step, otherwise)))
 
 
-def _freeze(shard: Any, num: Any, gid: Any, addresses: Any) -> Freeze:
-    return Freeze(
-        checked_shard(shard), checked_num(num), checked_int(gid, 0, MAX_GID, "a group"), checked_addresses(addresses)
-    )
+def _freeze(shard: Any, num: Any, gid: Any, addresses: Any, level: int) -> Freeze:
+    target = checked_int(gid, 0, MAX_GID, "a group")
+    return Freeze(checked_shard(shard), checked_num(num), target, checked_addresses(addresses), level)
 
 
-def _install_chunk(shard: Any, num: Any, after: Any, entries: Any) -> InstallChunk:
-    return InstallChunk(
-        checked_shard(shard), checked_num(num), checked_position(after), _bytes(entries, MAX_ENTRIES_BYTES, "a chunk")
-    )
+def _install_chunk(shard: Any, num: Any, after: Any, entries: Any, level: int) -> InstallChunk:
+    chunk = _bytes(entries, MAX_ENTRIES_BYTES, "a chunk")
+    return InstallChunk(checked_shard(shard), checked_num(num), checked_position(after), chunk, level)
 
 
-def _install(shard: Any, num: Any, summary: Any) -> Install:
-    return Install(checked_shard(shard), checked_num(num), unpack_summary(summary))
+def _install(shard: Any, num: Any, summary: Any, level: int) -> Install:
+    return Install(checked_shard(shard), checked_num(num), unpack_summary(summary), level)
 
 
 def _delete_shard(shard: Any, num: Any) -> DeleteShard:

@@ -196,7 +196,7 @@ class GroupServer:
         """The reply for the outcome of a write."""
         match outcome:
             case Applied(reply=reply):
-                return reply
+                return self.machine.for_client(reply)
             case NotLeader(leader):
                 return self.not_leader(leader)
             case NotTaken(why="no space"):

@@ -47,9 +47,9 @@ from shardkv.protocol import (
     SetStep,
     Step,
     Transact,
-    error,
     keys_of,
 )
+from shardkv.reasons import Reason, impossible
 from shardkv.shards import ShardRecord, scope_of
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
@@ -262,9 +262,9 @@ def delete(txn: WriteTxn, contents: Contents, command: Delete, now_ms: int) -> l
 class _Impossible(Exception):
     """A step cannot be done. The transaction has no effect, and this is the reply."""
 
-    def __init__(self, code: Code, why: str) -> None:
-        super().__init__(why)
-        self.reply = error(code, why)
+    def __init__(self, reason: Reason, *details: bytes | int) -> None:
+        super().__init__(reason)
+        self.reply = impossible(reason, *details)
 
 
 @dataclass(slots=True)
@@ -304,7 +304,7 @@ class _Transaction:
     def _count_work(self, value: bytes) -> None:
         self._work_bytes += len(value)
         if self._work_bytes > MAX_WORK_BYTES:
-            raise _Impossible(Code.TOO_LARGE, f"a transaction reads and writes at most {MAX_WORK_BYTES} bytes")
+            raise _Impossible(Reason.WORK, MAX_WORK_BYTES)
 
     def load(self, parts: Sequence[Check | Step]) -> None:
         """Read the keys of all these checks or steps. Those that have expired are removed now, so that this does not change
@@ -326,7 +326,7 @@ class _Transaction:
         self._result_bytes += 32
         result = self._do(step, self._cell(step.key))
         if self._result_bytes > MAX_RESULT_BYTES:
-            raise _Impossible(Code.TOO_LARGE, f"a transaction returns at most {MAX_RESULT_BYTES} bytes")
+            raise _Impossible(Reason.RESULT, MAX_RESULT_BYTES)
         return result
 
     def _do(self, step: Step, cell: _Cell) -> Any:
@@ -343,13 +343,13 @@ class _Transaction:
             case AddStep(key, amount):
                 number = self._number(key, cell) + amount
                 if not -(1 << 63) <= number < 1 << 63:
-                    raise _Impossible(Code.NOT_A_NUMBER, f"{key!r:.60} would not fit into 64 bits")
+                    raise _Impossible(Reason.SUM, key)
                 self._write(cell, b"%d" % number)
                 return number
             case AppendStep(key, tail):
                 value = (cell.value if cell.version else b"") + tail
                 if len(value) > MAX_VALUE_BYTES:
-                    raise _Impossible(Code.TOO_LARGE, f"{key!r:.60} would have {len(value)} bytes")
+                    raise _Impossible(Reason.VALUE, key, len(value))
                 self._write(cell, value)
                 return len(value)
             case ExpireStep(_, ttl_ms):
@@ -388,10 +388,10 @@ class _Transaction:
         text = cell.value
         digits = text[1:] if text[:1] == b"-" else text
         if not 0 < len(digits) <= 19 or not digits.isdigit() or (digits[:1] == b"0" and text != b"0"):
-            raise _Impossible(Code.NOT_A_NUMBER, f"{key!r:.60} is not an integer")
+            raise _Impossible(Reason.NO_INTEGER, key)
         number = int(text)
         if not -(1 << 63) <= number < 1 << 63:
-            raise _Impossible(Code.NOT_A_NUMBER, f"{key!r:.60} is not an integer of 64 bits")
+            raise _Impossible(Reason.LONG_INTEGER, key)
         return number
 
     def commit(self, steps: Sequence[Step]) -> None:
@@ -414,7 +414,7 @@ class _Transaction:
 
 def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) -> list[Any]:
     """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible, the
-    reply is an error, and nothing has changed."""
+    reply is an error with a reason (`shardkv.reasons`), and nothing has changed."""
     work = _Transaction(txn, contents, now_ms)
     try:
         work.load(command.checks)
@@ -422,8 +422,8 @@ def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) 
         steps = command.steps if holds else command.otherwise
         work.load(steps)
         results = [work.do(step) for step in steps]
-    except _Impossible as impossible:
-        return impossible.reply
+    except _Impossible as refusal:
+        return refusal.reply
     work.commit(steps)
     return [_OK, [holds, *results]]
 

@@ -1,4 +1,5 @@
-"""The stamp says which cluster, group and peer a database belongs to. It is written once and checked at each start.
+"""The stamp says which cluster, group and peer a database belongs to. It is checked at each start. Only its
+format version ever changes.
 
 It is the record "meta"/"format": CBOR [format version, engine, engine generation, kind, cluster id, gid, peer,
 incarnation].
@@ -13,9 +14,12 @@ import cbor2
 
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 
-FORMAT_VERSION = 2
-"""The format that this program writes, and the newest one that it reads. In format 1, log/ has no second copy of the
-hard state."""
+FORMAT_VERSION = 3
+"""The newest format that this program reads. A database gets it with the first record that an older program must not
+read (`raise_stamp`)."""
+
+PLAIN_VERSION = 2
+"""The format of a database without such a record. In format 1, log/ has no second copy of the hard state."""
 
 KEY = b"format"
 
@@ -31,7 +35,7 @@ class Stamp:
     incarnation: int
     engine: str = "lmdb"
     generation: int = 0
-    version: int = FORMAT_VERSION
+    version: int = PLAIN_VERSION
 
 
 _WORDS = {
@@ -52,11 +56,15 @@ def write_stamp(txn: WriteTxn, stamp: Stamp) -> None:
     txn.put("meta", KEY, cbor2.dumps([*row, stamp.gid, stamp.peer, stamp.incarnation]))
 
 
-def upgrade_stamp(txn: WriteTxn) -> None:
-    """Change the stamp to the newest format, in the transaction that upgrades the database."""
-    payload = txn.get("meta", KEY)
-    if payload is not None and (row := cbor2.loads(payload))[0] < FORMAT_VERSION:
-        txn.put("meta", KEY, cbor2.dumps([FORMAT_VERSION, *row[1:]]))
+def raise_stamp(txn: WriteTxn, version: int) -> None:
+    """Give the stamp at least this format, in the transaction that first needs it. No program opens a database whose
+    stamp is damaged, so that one is left as it is."""
+    try:
+        payload = txn.get("meta", KEY)
+    except CorruptRecord:
+        return
+    if payload is not None and (row := cbor2.loads(payload))[0] < version:
+        txn.put("meta", KEY, cbor2.dumps([version, *row[1:]]))
 
 
 def owner_of(txn: ReadTxn) -> int | None:

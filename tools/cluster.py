@@ -33,10 +33,19 @@ import trio
 import shardkv
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.fork_server import fork_server
-from shardkv.tools.peer_calls import controller_client, leader_among, network, peer_status, peer_statuses, shut_down
+from shardkv.tools.peer_calls import (
+    controller_client,
+    group_levels,
+    leader_among,
+    network,
+    peer_status,
+    peer_statuses,
+    shut_down,
+)
 from shardkv.tools.processes import MODULES, LockHeld, PeerProcess, ProcessError, free_ports, last_error, take_lock
 from shardkv.tools.serve import data_lost_text, has_data
 from shardkv.tools.settings import (
@@ -227,6 +236,7 @@ class LocalCluster:
         """Create the cluster, or finish what a crash interrupted. Starts nothing. Afterwards each peer's directory
         was created exactly once, and `cluster.toml` says so. The caller must hold the lock."""
         manifest = read_manifest(self.folder)
+        new = manifest is None
         if manifest is None:
             manifest = self._plan(layout)
             write_manifest(self.folder, manifest)
@@ -241,7 +251,7 @@ class LocalCluster:
         self._check_source(manifest, layout)
         missing = [gid for gid, group in manifest.groups.items() if not group.created]
         for gid in missing:
-            self._create_data(manifest, gid)
+            self._create_data(manifest, gid, LEVEL if new else self._first_level(manifest, gid))
             manifest = manifest.with_group(gid, replace(manifest.groups[gid], created=True))
         if missing:
             sync_directory(self.folder)
@@ -277,17 +287,28 @@ class LocalCluster:
     def _planned(self, layout: Layout) -> Manifest:
         return layout.local_manifest()
 
-    def _create_data(self, manifest: Manifest, gid: int) -> None:
+    def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
         from shardkv.ctrler.service import create_controller
         from shardkv.host import create_peer
 
-        last_made = "state" if (gid, manifest.store) == (0, "kvsrv") else "log"
         for peer in range(len(manifest.groups[gid].addresses)):
-            settings = manifest.settings(self.folder, gid, peer)
-            if not (settings.directory / last_made).exists():
+            settings = replace(manifest.settings(self.folder, gid, peer), level=level)
+            if not (settings.directory / _last_made(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
                 (create_peer if gid else create_controller)(settings.spec())
+
+    def _first_level(self, manifest: Manifest, gid: int) -> int:
+        """The level that a new group begins with. Its peers must agree, and an older program may have made some of them.
+        A group that comes later is raised by the controllers when it joins."""
+        from shardkv.raftlog.storage import level_of
+        from shardkv.tools.inspect.directory import open_peer
+
+        for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
+            if (self.folder / name / _last_made(manifest, name)).exists():
+                with open_peer(self.folder / name) as peer:
+                    return level_of(max(stamp.version for stamp in peer.stamps.values()))
+        return FIRST_LEVEL if manifest.published else LEVEL
 
     # --- the whole cluster -------------------------------------------------------------------------------------------
 
@@ -393,8 +414,9 @@ class LocalCluster:
         write as soon as there is a configuration, and nobody may be told then to begin again."""
         from shardkv.tools.folder_source import copy_shards
 
+        level = max(group_levels(await self.status()).values(), default=LEVEL)
         async with network(manifest.cluster, manifest.secret) as rpc:  # only peers may move shards
-            await copy_shards(source, rpc, _first_groups(manifest), self.tell)
+            await copy_shards(source, rpc, _first_groups(manifest), self.tell, level)
         manifest = replace(manifest, source="")
         write_manifest(self.folder, manifest)
         return manifest
@@ -638,6 +660,11 @@ class LocalCluster:
         """The state of one peer. None if it does not answer."""
         async with network(self.manifest.cluster, self.manifest.token) as rpc:
             return await peer_status(rpc, self.address(name))
+
+
+def _last_made(manifest: Manifest, name: str) -> str:
+    """The part of a peer's directory that is created last."""
+    return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
 
 
 def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:

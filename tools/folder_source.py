@@ -29,6 +29,7 @@ from shardkv.group_machine import entries_after, page_reply
 from shardkv.kv_machine import KvMachine
 from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command
 from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.types import LEVEL
 from shardkv.shards import scope_of
 from shardkv.store.engine import Engine, ReadTxn
 from shardkv.versioned import Contents
@@ -128,12 +129,16 @@ def open_source(folder: Path, shards: int) -> Iterator[FolderSource]:
 
 
 async def copy_shards(
-    source: FolderSource, rpc: RpcClient, groups: Mapping[int, Sequence[str]], tell: Callable[[str], None]
+    source: FolderSource,
+    rpc: RpcClient,
+    groups: Mapping[int, Sequence[str]],
+    tell: Callable[[str], None],
+    level: int = LEVEL,
 ) -> None:
     """Install the shards of the first configuration, in which these groups share `source.shards` shards. `groups` is
-    {gid: addresses}. Waits for groups that do not answer."""
+    {gid: addresses}, and `level` the cluster's. Waits for groups that do not answer."""
     config = ShardConfig.initial(source.shards).join(groups)
-    mover = Mover(Change(config), _OnlyChange(), lambda step, shard: None, trio.current_time)
+    mover = Mover(Change(config), _OnlyChange(), lambda step, shard: None, trio.current_time, level=level)
     targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
     for shard, gid in enumerate(config.shards):
         tell(f"copying shard {shard} to group {gid}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from random import Random, SystemRandom
 
@@ -56,9 +57,9 @@ class RunsMachine(LocalCluster):
         addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(layout.ctrl_peers))
         return Manifest(new_cluster_id(), {GID: GroupSpec.fresh(addresses)}, layout.shards, layout.store)
 
-    def _create_data(self, manifest: Manifest, gid: int) -> None:
+    def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         for peer in range(len(manifest.groups[gid].addresses)):
-            settings = manifest.settings(self.folder, gid, peer)
+            settings = replace(manifest.settings(self.folder, gid, peer), level=level)
             if not (settings.directory / "log").exists():
                 create_machine_peer(settings.spec(), self.machine)
 

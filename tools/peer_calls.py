@@ -28,6 +28,8 @@ TOKEN_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
 PROBE_S = 0.5
 """How long a peer may take to report its state."""
+BEFORE_LEVELS = {"version": "0.1.0", "level": 1, "level_max": 1}
+"""What is true of a peer that does not tell these."""
 
 
 @asynccontextmanager
@@ -65,7 +67,7 @@ async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) 
 
 async def _status(rpc: RpcClient, address: str, timeout_s: float) -> dict[str, Any] | None:
     status = await _ask(rpc, address, Method.PEER_STATUS, timeout_s)
-    return status if isinstance(status, dict) else None
+    return {**BEFORE_LEVELS, **status} if isinstance(status, dict) else None
 
 
 async def wait_until_known(token: Token, addresses: Iterable[str]) -> None:
@@ -158,6 +160,13 @@ def group_leaders(rows: Sequence[Mapping[str, Any]]) -> dict[int, str | None]:
         leader = max(leaders, key=lambda row: int(row["term"]), default=None)
         found[gid] = None if leader is None or 2 * len(answering) <= len(group) else str(leader["name"])
     return found
+
+
+def group_levels(rows: Sequence[Mapping[str, Any]]) -> dict[int, int]:
+    """The level of each group of which a peer answers, from the rows of a cluster's status. That of group 0 is the
+    cluster's."""
+    running = [row for row in rows if row["state"] == "running"]
+    return {gid: max(row["level"] for row in running if row["gid"] == gid) for gid in {row["gid"] for row in running}}
 
 
 async def leader_among(rpc: RpcClient, addresses: Mapping[str, str]) -> str | None:

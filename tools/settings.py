@@ -4,7 +4,8 @@
 they differ, the peer does not start. The file contains nothing that the peer learns while it runs, so it can be
 copied or written again at any time.
 
-    format = 1
+    format = 2                                     # 1 if there is no `level`
+    level = 2                                      # optional: `serve --new` begins with it; the same in the whole group
     cluster = "8f14e45fceea167a5a36dedd4bea2543"   # 16 bytes in hex, the same in all files of the cluster
     secret = "2b7e151628aed2a6abf7158809cf4f3c2b7e151628aed2a6abf7158809cf4f3c"  # a token: the peers prove it to each other
     admin = "6bc1bee22e409f96e93d7e117393172a6bc1bee22e409f96e93d7e117393172a"   # the verifier of the operator's token
@@ -77,6 +78,7 @@ from typing import TYPE_CHECKING
 from shardkv.first_format import WORK, is_old_peer, is_old_settings, way_on
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.tools.toml_file import (
     SettingsError,
     TomlTable,
@@ -89,7 +91,9 @@ if TYPE_CHECKING:
 
 
 FORMAT = 1
-"""Of both kinds of files."""
+"""Of `cluster.toml`, and of a peer's file without a level."""
+LEVEL_FORMAT = 2
+"""Of a peer's file with a level."""
 CLUSTER_ID_BYTES = 16
 TOKEN_FILE = "admin.token"
 """In a cluster's directory: what its commands may do. See `shardkv.client.find_token`."""
@@ -129,6 +133,7 @@ class PeerSettings:
     lease_reads: bool = False
     routes: Mapping[str, str] = field(default_factory=dict)
     keep_exports: int = 0
+    level: int = field(default=LEVEL, kw_only=True)
     secret: Token = field(kw_only=True)
     admin: bytes = field(kw_only=True)
 
@@ -162,15 +167,16 @@ class PeerSettings:
             metrics=self.metrics,
             redis=self.redis,
             port=ServerLimits(**self.limits),
+            level=self.level,
         )
 
 
-def _read_file(path: Path) -> TomlTable:
+def _read_file(path: Path, newest: int) -> TomlTable:
     """A file of either kind. Raises `SettingsError` if it has another format."""
     if (path.parent / WORK).exists():
         raise SettingsError(f"{path.parent}: its upgrade is not finished: run `shardkv upgrade --dir {path.parent}`")
     found = TomlTable.read(path)
-    found.integer("format", FORMAT, FORMAT)
+    found.version("format", newest)
     if is_old_settings(found.values):
         raise SettingsError(way_on(path))
     return found
@@ -178,7 +184,7 @@ def _read_file(path: Path) -> TomlTable:
 
 def read_settings(path: Path) -> PeerSettings:
     """Read the file of a peer. Raises `SettingsError`."""
-    found = _read_file(path)
+    found = _read_file(path, LEVEL_FORMAT)
     cluster = found.hex("cluster", CLUSTER_ID_BYTES)
     gid = found.integer("gid", 0, (1 << 31) - 1)
     peers: dict[int, Address] = {}
@@ -211,6 +217,7 @@ def read_settings(path: Path) -> PeerSettings:
         lease_reads=found.boolean("lease_reads", False),
         routes=found.routes("routes"),
         keep_exports=found.integer("keep_exports", 0, MAX_EXPORTS, 0),
+        level=found.version("level", LEVEL, FIRST_LEVEL),
         secret=replace(found.token("secret"), ca=found.file("ca")),
         admin=found.hex("admin", TOKEN_BYTES),
     )
@@ -254,7 +261,11 @@ def settings_text(settings: PeerSettings, base: Path) -> str:
     tls = {"cert": settings.cert, "key": settings.key, "ca": settings.secret.ca}
     return toml_text(
         {
-            "format": FORMAT,
+            **(
+                {"format": FORMAT}
+                if settings.level == FIRST_LEVEL
+                else {"format": LEVEL_FORMAT, "level": settings.level}
+            ),
             "cluster": settings.cluster.hex(),
             "secret": settings.secret.text,
             "admin": settings.admin.hex(),
@@ -393,10 +404,13 @@ class Manifest:
 
     def write_settings(self, folder: Path, gid: int, routes: Mapping[str, Mapping[str, str]] | None = None) -> None:
         """Write the files of a group's peers. `routes` are by the peers' names. `metrics` and `limits` stay as
-        the operator has written them."""
+        the operator has written them. `up` creates the directories itself, so its files name no level, and version 0.1.0
+        can still read them."""
         for peer in range(len(self.groups[gid].addresses)):
             settings = self.settings(folder, gid, peer)
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
+            if self.local:
+                settings = replace(settings, level=FIRST_LEVEL)
             path = folder / f"{settings.name}.toml"
             with suppress(SettingsError):  # there is no file yet, or it is damaged
                 old = read_settings(path)
@@ -464,7 +478,7 @@ def read_manifest(folder: Path) -> Manifest | None:
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(way_on(directory))
         return None
-    found = _read_file(path)
+    found = _read_file(path, FORMAT)
     groups = {}
     for gid, table in found.numbered("groups", 1 << 16).items():
         addresses = table.addresses("addresses")

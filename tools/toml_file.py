@@ -94,6 +94,13 @@ class TomlTable:
             raise self.wrong(key, f"must be {allowed}, not {_shown(value)}")
         return value
 
+    def version(self, key: str, newest: int, default: int | None = None) -> int:
+        """The number of a format, from 1 to `newest`."""
+        value = self._value(key, default)
+        if type(value) is int and value > newest:
+            raise self.wrong(key, f"is {value}, but this program reads up to {newest}: use a newer program")
+        return self.integer(key, 1, newest, default)
+
     def boolean(self, key: str, default: bool) -> bool:
         """True or false."""
         value = self._value(key, default)

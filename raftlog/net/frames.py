@@ -3,7 +3,8 @@
 A frame is a length (4 bytes, big-endian) followed by one CBOR array of that length. The length is checked before
 memory is used. Each side begins with a handshake:
 
-    caller -> server   [magic, [lowest, highest], kind, cluster id, gid | null, sender, incarnation, to, token id, nonce]
+    caller -> server   [magic, [lowest, highest], kind, cluster id, gid | null, sender, incarnation, to, token id, nonce,
+                        level]
     server -> caller   [magic, version, answer, reason, cluster id, nonce, proof]
 
 A server with lower `FrameLimits` than those of the protocol adds them to its WELCOME, as [bytes, requests].
@@ -12,7 +13,8 @@ If the answer is PROVE, the caller sends its proof in the next frame, and the se
 the last answer is not WELCOME, the connection is closed.
 
 `lowest` and `highest` are the versions that the caller supports. The server uses the highest version that both
-support. All versions follow these rules: the fields above keep their places and meanings, new fields are added at the
+support. `level` is the highest level that the caller offers (`shardkv.raftlog.levels`); without it, 1. All
+versions follow these rules: the fields above keep their places and meanings, new fields are added at the
 end, and unknown fields are ignored.
 
 After the handshake, it depends on the kind of the connection:
@@ -47,6 +49,7 @@ from shardkv.raftlog.codec import (
     shown,
 )
 from shardkv.raftlog.messages import Message
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
 MAGIC = b"SKVR"
 PROTOCOLS = (5, 5)
@@ -133,19 +136,23 @@ class Hello:
     to: int = 0
     token: bytes = b""
     nonce: bytes = b""
+    level: int = LEVEL
+    protocol: int = PROTOCOLS[1]
+    """The version that the server has chosen."""
 
     def encode(self) -> bytes:
         """As a frame."""
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
-        return frame(dumps([MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce]))
+        return frame(dumps([MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]))
 
 
 def decode_hello(body: bytes) -> Hello:
     """Raises `FrameError`, `WrongProtocol` if only the version is not ours."""
     row = _handshake(body)
-    common_version(row[1] if row[1:] else None)
+    protocol = common_version(row[1] if row[1:] else None)
     kind, cluster, gid, sender, incarnation, to, token, nonce = _fields(row, 10)
-    numbers = (kind, 0 if gid is None else gid, sender, incarnation, to)
+    level = row[10] if row[10:] else FIRST_LEVEL
+    numbers = (kind, 0 if gid is None else gid, sender, incarnation, to, level)
     texts = (cluster, token, nonce)
     if any(type(t) is not bytes for t in texts) or any(type(n) is not int or not 0 <= n < MAX_INT for n in numbers):
         raise FrameError("no handshake: a field has the wrong type or range")
@@ -153,7 +160,7 @@ def decode_hello(body: bytes) -> Hello:
         raise FrameError(f"no handshake: unknown kind of connection {kind}")
     if gid is None and kind == Kind.PEER:
         raise FrameError("no handshake: a peer names its group")
-    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce)
+    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol)
 
 
 def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:
@@ -175,9 +182,9 @@ class Welcome:
     proof: bytes = b""
     limits: FrameLimits = PROTOCOL_LIMITS
 
-    def encode(self) -> bytes:
-        """As a frame."""
-        version = 0 if self.answer is Answer.WRONG_PROTOCOL else PROTOCOLS[1]
+    def encode(self, protocol: int = PROTOCOLS[1]) -> bytes:
+        """As a frame. `protocol` is the version that was chosen."""
+        version = 0 if self.answer is Answer.WRONG_PROTOCOL else protocol
         row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
         return frame(dumps(row if self.limits == PROTOCOL_LIMITS else [*row, list(self.limits)]))
 

@@ -33,6 +33,7 @@ from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
     MAX_ITEM_BYTES,
     PROTOCOL_LIMITS,
+    PROTOCOLS,
     Answer,
     Deframer,
     FrameError,
@@ -50,6 +51,7 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.net.newcomers import STRANGER, Newcomer, Newcomers
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Outbox, Troubles, tune
 from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
 T = TypeVar("T")
 
@@ -457,7 +459,7 @@ class TcpServer:
     `access` has the tokens that callers must prove. Without it, everybody may do everything. `incarnation_of(peer)`
     is the incarnation that a peer of the group must have, or None if there is no such peer. A server without
     `envelopes` refuses all peers. With a `certificate`, callers can use TLS. `encrypt` says who must: everybody
-    (True), callers on other machines (None), or nobody (False).
+    (True), callers on other machines (None), or nobody (False). Peers must offer `level()`, the level of the group.
     """
 
     def __init__(
@@ -474,7 +476,11 @@ class TcpServer:
         access: Access | None = None,
         certificate: Certificate | None = None,
         encrypt: bool | None = False,
+        level: Callable[[], int] = lambda: FIRST_LEVEL,
     ) -> None:
+        self._level = level
+        self._peers: list[Hello] = []
+        """The handshakes of the peers that are connected, the newest last."""
         self.clients = 0
         self.connections = 0
         self.counts = PortCounts()
@@ -570,6 +576,10 @@ class TcpServer:
             "answered_s": round(counts.answered_s, 6),
             "certificate": None if self._certificate is None else self._certificate.status(),
         }
+
+    def offered(self, peer: int) -> int | None:
+        """The highest level that a peer of the group offers; None if it is not connected."""
+        return next((hello.level for hello in reversed(self._peers) if hello.sender == peer), None)
 
     def check_tokens(self) -> None:
         """Disconnect clients whose token was withdrawn or got another role."""
@@ -678,7 +688,11 @@ class TcpServer:
         if isinstance(stream, TlsStream):
             stream.allowed_bytes = math.inf
         if hello.kind is Kind.PEER:
-            await self._from_peer(stream, deframer, hello)
+            self._peers.append(hello)
+            try:
+                await self._from_peer(stream, deframer, hello)
+            finally:
+                self._peers.remove(hello)
         else:
             sink = self._about_peer if hello.gid is None else self._requests
             await self._from_client(stream, deframer, who, hello, role, sink)
@@ -690,9 +704,10 @@ class TcpServer:
         body = await _next_frame(stream, deframer)
         if body is None:
             return None
-        role = Role.PEER if self._access is None else Role.NOBODY
+        role, protocol = Role.PEER if self._access is None else Role.NOBODY, PROTOCOLS[1]
         try:
             hello = decode_hello(body)
+            protocol = hello.protocol
             if self._access is not None and (found := self._access.find(hello.token)) is not None:
                 newcomer.set_token(hello.token)
                 role = found[1] if await _proves(stream, deframer, body, found[0]) else Role.NOBODY
@@ -700,7 +715,7 @@ class TcpServer:
         except WrongProtocol as error:
             answer, reason = Answer.WRONG_PROTOCOL, str(error)
         told = Welcome(answer, reason, self._cluster, limits=self._limits.frames_of(role))
-        await stream.send_all((told if role else Welcome(answer, reason)).encode())
+        await stream.send_all((told if role else Welcome(answer, reason)).encode(protocol))
         if answer is Answer.WELCOME:
             return hello, role
         self.counts.refused += 1
@@ -747,6 +762,10 @@ class TcpServer:
         # A later incarnation is allowed: this peer may not know it yet (`shardkv.raftlog.membership`).
         if hello.incarnation < wanted:
             return f"peer {hello.sender} has incarnation {hello.incarnation}; the membership says {wanted}"
+        if hello.level < LEVEL and hello.level < (level := self._level()):
+            return (
+                f"group {self._gid} is at level {level}, which peer {hello.sender} does not offer: use a newer program"
+            )
         return ""
 
     async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:

@@ -48,9 +48,13 @@ NUMBERS = st.integers(0, MAX_INT - 1)
 DATA = st.binary(max_size=64)
 LOG_IDS = st.builds(LogId, NUMBERS, NUMBERS)
 ENTRIES = st.one_of(
-    st.builds(Entry, LOG_IDS, st.just(kind), data, NUMBERS, NUMBERS)
-    for kind in EntryKind
-    for data in [st.just(dumps([[[0, 1]], []])) if kind is EntryKind.MEMBERSHIP else DATA]
+    st.builds(Entry, LOG_IDS, st.just(kind), data, NUMBERS, level)
+    for kind, data, level in [
+        (EntryKind.NOOP, DATA, NUMBERS),
+        (EntryKind.COMMAND, DATA, NUMBERS),
+        (EntryKind.MEMBERSHIP, st.just(dumps([[[0, 1]], []])), st.just(1)),
+        (EntryKind.MEMBERSHIP, st.just(dumps([[[0, 1]], [], 2])), st.just(2)),
+    ]
 )
 SNAPSHOTS = st.tuples(NUMBERS, LOG_IDS)
 

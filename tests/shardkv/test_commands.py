@@ -51,10 +51,12 @@ GOLDEN: list[tuple[Command, str]] = [
     (Put(b"k", b"v", 0), "8401416b417600"),
     (Put(b"", b"", None), "84014040f6"),
     (Delete(b"k", 7), "8302416b07"),
-    (Freeze(3, 9, 2, ("a:1",)), "851003090281" + "63613a31"),
-    (InstallChunk(3, 9, b"\0k", b""), "85110309" + "42006b" + "40"),
+    (Freeze(3, 9, 2, ("a:1",), 2), "86100309028163613a3102"),
+    (Freeze(3, 9, 2, ("a:1",), 1), "851003090281" + "63613a31"),
+    (InstallChunk(3, 9, b"\0k", b"", 1), "85110309" + "42006b" + "40"),
+    (InstallChunk(3, 9, b"\0k", b"", 2), "86110309" + "42006b" + "40" + "02"),
     (
-        Install(3, 9, EMPTY_SUMMARY),
+        Install(3, 9, EMPTY_SUMMARY, 1),
         "841203098b000050" + "00" * 16 + "0050" + "00" * 16 + "000000000040",
     ),
     (
@@ -198,5 +200,5 @@ def test_hints_and_rows_are_checked() -> None:
 
 
 def test_ok_fields_of_commands() -> None:
-    assert [ok_fields(command) for command, _ in GOLDEN] == [1, 1, 1, 1, 1, 0, 1, 1, 1, 0, 0]
+    assert [ok_fields(command) for command, _ in GOLDEN] == [1, 1, 1, 1, 1, 1, 1, 0, 1, 1, 1, 0, 0]
     assert loads(encode_command(GOLDEN[0][0]))[0] == 1

@@ -12,7 +12,7 @@ import pytest
 from shardkv.store.engine import FormatMismatch
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.stamp import FORMAT_VERSION, KEY, Stamp, read_stamp, upgrade_stamp
+from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp, raise_stamp, read_stamp
 from tests.store.boxes import STAMP, TABLES, nothing
 
 OTHERS = {
@@ -79,7 +79,7 @@ def test_an_older_format_is_read_and_raised_in_the_transaction_that_makes_it_tru
     with engine.read() as txn:
         assert read_stamp(txn, "somewhere") == old
     with engine.write() as txn:
-        upgrade_stamp(txn)
-        upgrade_stamp(txn)
+        raise_stamp(txn, PLAIN_VERSION)
+        raise_stamp(txn, PLAIN_VERSION)
     with engine.read() as txn:
         assert read_stamp(txn, "somewhere") == STAMP

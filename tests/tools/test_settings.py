@@ -121,7 +121,12 @@ MISTAKES = {
     "misspelt needed key": ("cluster = ", "clutser = ", ("cluster: missing", "clutser", "did you mean cluster?")),
     "wrong type": ("gid = 1", 'gid = "1"', ("gid: must be an integer", '"1"')),
     "truth is no number": ("gid = 1", "gid = true", ("gid: must be an integer",)),
-    "newer format": ("format = 1", "format = 2", ("format: must be 1, not 2",)),
+    "newer format": (
+        "format = 2",
+        "format = 3",
+        ("format: is 3, but this program reads up to 2: use a newer program",),
+    ),
+    "newer level": ("level = 2", "level = 3", ("level: is 3, but this program reads up to 2: use a newer program",)),
     "short cluster id": ("00010203", "0001", ("cluster: must be 16 bytes",)),
     "strange store": ('"kvraft"', '"redis"', ("store: must be one of kvraft, kvsrv",)),
     "bad address": ('"127.0.0.1:20001"', '"127.0.0.1"', ("controllers:", "not host:port")),

@@ -47,6 +47,10 @@ class HostedMachine(VersionedMachine):
         """See `StateMachine`."""
         return self.machine.apply(txn, command, at, tick)
 
+    def for_client(self, reply: bytes) -> bytes:
+        """The reply as it is: only its machine knows what it means."""
+        return reply
+
     def settle(self, txn: WriteTxn) -> None:
         """See `StateMachine`."""
         self.machine.settle(txn)

@@ -203,7 +203,7 @@ def down(folder: Path, as_json: bool) -> None:
 @dir_option
 @json_option
 def status(connect: str | None, folder: Path, as_json: bool) -> None:
-    """Show the state of every peer and who leads each group.
+    """Show the state and version of every peer, who leads each group, and the cluster's level.
 
     Exit code 1 if a group cannot serve, or if a peer is dead or silent. It warns 30 days before a certificate expires.
 
@@ -211,7 +211,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     Example: shardkv status
     --json: one object per peer: name gid peer address state pid denied, and of one that answers role term leader commit
     applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes pending_bytes shards map_used_bytes
-    no_space health diverged agreed recover_to needs_snapshot repaired scrub port.
+    no_space health diverged agreed recover_to needs_snapshot repaired scrub port version level level_max.
     """
     from shardkv.tools.peer_calls import cluster_status, group_leaders
 
@@ -228,19 +228,34 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
 
 def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterator[str]:
     """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
-    yield f"{'peer':<13} {'state':<8} {'role':<13} {'term':>5} {'applied':>10}  address"
+    yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
     for row in rows:
         applied = row["applied"][1] if "applied" in row else ""
-        role, term = row.get("role", ""), row.get("term", "")
-        yield f"{row['name']:<13} {row['state']:<8} {role:<13} {term:>5} {applied:>10}  {row['address']}"
+        role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
+        yield f"{row['name']:<12} {row['state']:<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
         for warning in _warnings(row):
             yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
     yield ""
+    yield from wrap(_level_text(rows), 78, subsequent_indent="    ")
     for gid, leader in leaders.items():
         group = [row for row in rows if row["gid"] == gid]
         up = f"{sum(row['state'] == 'running' for row in group)} of {len(group)} peers answer"
         name = f"group {gid}" if gid else "controllers"
         yield f"{name}: {up}, {leader} leads" if leader else f"{name}: CANNOT SERVE, {up}"
+
+
+def _level_text(rows: list[dict[str, Any]]) -> str:
+    """The cluster's level, and whether there is more to do."""
+    from shardkv.tools.peer_calls import group_levels
+
+    levels = group_levels(rows)
+    if 0 not in levels:
+        return "level: unknown, no controller answers"
+    text = f"level: {levels[0]}"
+    if others := [f"group {gid} at {level}" for gid, level in sorted(levels.items()) if level != levels[0]]:
+        return f"{text}, but {', '.join(others)}: a lower one rises with `shardkv upgrade`, or when the group joins"
+    offered = min(row.get("level_max", 0) for row in rows if row["state"] != "removed")
+    return f"{text}; all peers offer {offered}: see `shardkv upgrade --help`" if offered > levels[0] else text
 
 
 def _warnings(row: dict[str, Any]) -> Iterator[str]:

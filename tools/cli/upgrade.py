@@ -6,26 +6,63 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import UNREACHABLE, dir_option, fail, one_line_errors
+from shardkv.tools.cli.common import (
+    NEGATIVE,
+    UNREACHABLE,
+    Failure,
+    dir_option,
+    fail,
+    one_line_errors,
+    run,
+    seeds_of,
+    tell,
+)
 
 
 @click.command()
+@click.option("--connect", metavar="HOST:PORT,...", help="Some of the cluster's peers, instead of --dir.")
 @dir_option
-def upgrade(folder: Path) -> None:
-    """Bring a cluster of an earlier release up to date.
+def upgrade(connect: str | None, folder: Path) -> None:
+    """Bring a cluster of an earlier release up to date. It can be interrupted and run again.
+
+    First restart the peers with the new version, one after another. Then this command raises the level of the running
+    cluster, if every peer offers it. From then on no peer can go back to the old version.
+
+    A cluster of the first release must be stopped instead: its data is migrated.
+
+    Exit code 1 if a peer does not answer or still has the old version, or if the upgrade is not finished.
 
     \b
     Example: shardkv upgrade --dir shardkv-data
     """
     from shardkv.first_format import needs_migration
-    from shardkv.tools.settings import need_manifest
 
     with one_line_errors():
-        if needs_migration(folder):
+        if connect is None and needs_migration(folder):
             _migrate(folder)
             return
-        need_manifest(folder)
-    click.echo(f"{folder} has the present format: there is nothing to migrate")
+    _raise_level(connect, folder)
+
+
+def _raise_level(connect: str | None, folder: Path) -> None:
+    from shardkv.raftlog.types import LEVEL
+    from shardkv.tools.rolling_upgrade import NotUpgraded, raise_level, stored_level
+    from shardkv.tools.settings import need_manifest
+
+    try:
+        cluster, token, seeds = seeds_of(folder, connect)
+        level, raised = run(lambda: raise_level(cluster, token, seeds, tell))
+    except NotUpgraded as obstacle:
+        fail(str(obstacle), NEGATIVE)
+    except Failure as failure:
+        if connect is not None or failure.exit_code != UNREACHABLE:
+            raise
+        with one_line_errors():
+            level, raised = stored_level(folder, need_manifest(folder)), False
+        if level < LEVEL:
+            fail(f"the level is raised while the cluster runs: {failure.message}", UNREACHABLE)
+        tell("the cluster does not answer, so its files were read")
+    click.echo(f"the cluster is at level {level} {'now' if raised else 'already'}")
 
 
 def _migrate(folder: Path) -> None:

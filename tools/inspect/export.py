@@ -49,7 +49,7 @@ from shardkv.store.data_file import GENERATION
 from shardkv.store.directory import locked_directory, make_directory, sync_directory
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
-from shardkv.store.stamp import FORMAT_VERSION, KEY, Stamp
+from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
 from shardkv.tools.inspect.directory import (
     NotThere,
     OpenPeer,
@@ -65,7 +65,9 @@ from shardkv.tools.settings import GroupSpec, Manifest, new_cluster_id, peer_nam
 from shardkv.tools.toml_file import SettingsError
 
 MAGIC = b"SKVEXP\r\n"
-VERSION = 1
+VERSION = 2
+"""The newest format of exports. It differs from format 1 only in that a stamp may have a format above 2. Version 0.1.0
+would import such data with a lower stamp. An export that does not need it has format 1."""
 BODY_MAX_BYTES = 16 << 20
 """The longest body of a frame. A longer one is refused before it is read."""
 
@@ -87,7 +89,8 @@ class ExportWriter:
         self._tables = self._records = 0
         self._here: int | None = None
         self._put(MAGIC)
-        self._frame(b"H", dumps([VERSION, [_pack(stamp) for stamp in stamps]]))
+        version = VERSION if any(stamp.version > PLAIN_VERSION for stamp in stamps) else 1
+        self._frame(b"H", dumps([version, [_pack(stamp) for stamp in stamps]]))
 
     def _put(self, data: bytes) -> None:
         self._stream.write(data)
@@ -145,11 +148,13 @@ class ExportReader:
             raise self._bad(f"begins with a frame {kind!r}, not with its header", len(MAGIC))
         try:
             version, rows = array(loads(body), 2)
-            if version != VERSION:
-                raise FormatMismatch(f"{name} has export format {version!r:.20}, this program reads {VERSION}")
+            if version not in range(1, VERSION + 1):
+                raise _too_new(name, "export format", version, VERSION)
             self.stamps = [_unpack(row) for row in array(rows)]
         except CodecError as error:
             raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
+        if (newest := max((stamp.version for stamp in self.stamps), default=0)) > FORMAT_VERSION:
+            raise _too_new(name, "data of format", newest, FORMAT_VERSION)
         kinds = [stamp.kind for stamp in self.stamps]
         if kinds not in (["state"], ["log", "state"]):
             raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(MAGIC))
@@ -215,6 +220,10 @@ class ExportReader:
                 raise self._bad(str(error), at) from error
         if self._stream.read(1):
             raise self._bad("bytes after the trailer")
+
+
+def _too_new(name: str, what: str, found: Any, known: int) -> FormatMismatch:
+    return FormatMismatch(f"{name} has {what} {found!r:.20}, but this program reads up to {known}: use a newer program")
 
 
 def _crc(offset: int, head: bytes, body: bytes) -> bytes:
@@ -293,10 +302,10 @@ def make_environment(
     finish: Callable[[WriteTxn], None] | None = None,
 ) -> int:
     """Create `directory`/<kind> with these records, which come table by table and in the order of their keys. The
-    stamp gets the format of this version; stamps among the records are ignored. `finish` gets the last transaction.
-    Returns how many records there are."""
+    stamp keeps its format, unless that is no longer written; stamps among the records are ignored. `finish` gets the
+    last transaction. Returns how many records there are."""
     path = directory / stamp.kind
-    ours = replace(stamp, engine="lmdb", generation=GENERATION, version=FORMAT_VERSION)
+    ours = replace(stamp, engine="lmdb", generation=GENERATION, version=max(stamp.version, PLAIN_VERSION))
     LmdbEngine.create(path, tables, ours, lambda txn: None)
     engine = LmdbEngine.open(path, tables, ours)
     count = 0

@@ -157,7 +157,7 @@ def _last_entries(engine: LmdbEngine, wanted: Wanted, shards: int | None, first:
 
 def digest(entry: Entry) -> bytes:
     """Eight bytes that are equal for two copies of one entry."""
-    head = b"%d %d %d %d %d " % (entry.id.term, entry.id.index, entry.kind, entry.version, entry.time_ms)
+    head = b"%d %d %d %d %d " % (entry.id.term, entry.id.index, entry.kind, entry.level, entry.time_ms)
     return blake2b(head + entry.data, digest_size=8).digest()
 
 
@@ -214,7 +214,8 @@ def describe(entry: Entry, wanted: Wanted, shards: int | None = None) -> Row:
             case EntryKind.NOOP:
                 row["leader"], row["boot"] = array(loads(entry.data), 2)
             case EntryKind.MEMBERSHIP:
-                row["voters"], row["learners"] = array(loads(entry.data), 2)
+                row["voters"], row["learners"] = array(loads(entry.data))[:2]
+                row["level"] = entry.level
     except CodecError as error:
         row["undecodable"] = "" if wanted.salt is not None else str(error)
     return row
@@ -322,7 +323,7 @@ def _field_text(value: Any) -> str:
 def diagnostic(entry: Entry, *, in_hex: bool = False) -> str:
     """The stored record in the diagnostic notation of CBOR (RFC 8610, appendix G). Items that are encoded in byte
     strings are shown as <<items>>. Byte strings of printable ASCII are shown as 'text' unless `in_hex`."""
-    head = ", ".join(map(str, (entry.id.term, entry.id.index, int(entry.kind), entry.version, entry.time_ms)))
+    head = ", ".join(map(str, (entry.id.term, entry.id.index, int(entry.kind), entry.level, entry.time_ms)))
     try:
         if entry.kind is not EntryKind.COMMAND:
             return f"[{head}, <<{_item(loads(entry.data), in_hex)}>>]"

@@ -177,7 +177,7 @@ def log(
               shardkv inspect log shardkv-data/server-1-0 --from 100 --to 120
               shardkv inspect log shardkv-data/server-1-0 --key color --since 2026-01-31T12:00:00
     --json: one object per line: peer index term kind time_ms bytes and operations [{client seq command shard key
-    ...}] | leader boot | voters learners | data (with --raw). With --count: one object {kind: number}.
+    ...}] | leader boot | voters learners level | data (with --raw). With --count: one object {kind: number}.
     --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
     """
     if redact and (in_hex or rest["raw"] or form == "diag"):

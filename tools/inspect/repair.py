@@ -166,7 +166,7 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
     known = next(iter(stamps.values()))
     for kind, path in copies.items():
         stamp = stamps.get(kind, replace(known, kind=kind))
-        if replace(stamp, kind="") != replace(known, kind=""):
+        if replace(stamp, kind="", version=0) != replace(known, kind="", version=0):
             raise CannotOpen("log/ and state/ belong to two peers: copy the right half first")
         stamps[kind] = stamp
         bad: dict[str, list[str]] = {}

@@ -24,6 +24,7 @@ from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, apply_operat
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
+    check_level,
     read_applied,
     read_base,
     read_entries,
@@ -31,7 +32,8 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_time,
 )
-from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.raftlog.types import FIRST_LEVEL, Entry, EntryKind, LogId
+from shardkv.reasons import worded
 from shardkv.shards import ShardRecord, State, scope_of
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
@@ -73,6 +75,7 @@ class Player:
         self.at = at
         self._overlay = Overlay(engine)
         self._time_ms = read_time(self._overlay)
+        self._level = FIRST_LEVEL
         self._spill = spill
 
     @property
@@ -84,7 +87,8 @@ class Player:
         """Begin the next entry. Returns its operations, for `do`. Raises `CorruptLog` if it is not the next one."""
         if entry.id.index != self.at.index + 1 or entry.id.term < self.at.term:
             raise CorruptLog(f"log/entries, record {entry.id.index} ({position(entry.id)}) follows {position(self.at)}")
-        self.at = entry.id
+        check_level(entry)
+        self.at, self._level = entry.id, entry.level
         if entry.kind is not EntryKind.COMMAND:
             return []
         self._time_ms = max(self._time_ms, entry.time_ms)
@@ -95,7 +99,7 @@ class Player:
 
     def do(self, operation: Operation) -> bytes:
         """Apply one operation of the entry at `at`. Returns the encoded reply."""
-        return apply_operation(self.machine, self._overlay, operation, AppliedAt(self.at, self._time_ms))
+        return apply_operation(self.machine, self._overlay, operation, AppliedAt(self.at, self._time_ms, self._level))
 
     def settle(self) -> None:
         """Limit the memory that is used. Call it between entries. Raises `StoreError` if there is too much and no
@@ -339,7 +343,7 @@ def reply_row(body: bytes | int, fields: int = 1) -> Row:
     if isinstance(body, int):
         return {"code": "OK", "fields": [f"{body} bytes"], "tick": None}
     try:
-        reply = decode_reply(body, fields)
+        reply = decode_reply(worded(body), fields)
     except CodecError as error:
         return {"code": "undecodable", "fields": [str(error)], "tick": None}
     return {"code": reply.code.name, "fields": plain(list(reply.fields), Wanted()), "tick": reply.tick}

@@ -283,7 +283,8 @@ def _entry(told: Row) -> tuple[str, str] | None:
         case "members":
             voters = ranges(peer for peer, _ in told["voters"])
             learners = ranges(peer for peer, _ in told["learners"])
-            return "members", f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
+            members = f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
+            return "members", f"{members}, at level {told.get('level', 1)}"  # version 0.1.0 does not tell it
         case "config" if told["record"] == "next":
             return "config", f"configuration {told['num']} is posted: {_owners(told)}"
         case "config" if told["record"] == "current":

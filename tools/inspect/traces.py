@@ -7,7 +7,7 @@ Both answers begin with the object of `heading`. Then come, for a peer with a lo
         journal  time_ms boot name term peer owner
         run      first last term from_ms to_ms           consecutive entries of one term
         noop     index term time_ms leader boot          the first entry of a leader
-        members  index term time_ms voters learners
+        members  index term time_ms voters learners level
         config   index term time_ms client seq record num shards groups request      controllers: next, current, past
         move     index term time_ms step shard num gid rows                          groups: freeze, chunk, install, delete
         current  num                                     controllers: the configuration that is in force
@@ -51,8 +51,8 @@ BATCH = 512
 """Rows of a sketch in one object."""
 PAST = config_key(0)[: -len("0" * 15)].encode()
 """The prefix of the keys under which the controllers keep old configurations."""
-MOVES = (b"\x85\x10", b"\x85\x11", b"\x84\x12", b"\x83\x13", b"\x83\x14")
-"""How the encoded commands of a shard move begin. An entry without any of them is not decoded."""
+MOVES = (b"\x86\x10", b"\x86\x11", b"\x85\x12", b"\x83\x13", b"\x83\x14", b"\x85\x10", b"\x85\x11", b"\x84\x12")
+"""How the encoded commands of a shard move begin, the last three at level 1. An entry without any of them is not decoded."""
 
 
 def heading(peer: OpenPeer) -> Row:
@@ -136,8 +136,8 @@ def _told(entry: Entry, gid: int) -> Iterator[Row]:
                 leader, boot = array(loads(entry.data), 2)
                 yield {"type": "noop", "leader": leader, "boot": boot}
             case EntryKind.MEMBERSHIP:
-                voters, learners = pack_membership(unpack_membership(loads(entry.data)))
-                yield {"type": "members", "voters": voters, "learners": learners}
+                voters, learners = pack_membership(unpack_membership(loads(entry.data)))[:2]
+                yield {"type": "members", "voters": voters, "learners": learners, "level": entry.level}
             case EntryKind.COMMAND if gid == 0 or any(mark in entry.data for mark in MOVES):
                 for operation in decode_operations(entry.data):
                     yield from _command(operation, gid)

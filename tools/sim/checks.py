@@ -115,7 +115,6 @@ def _replayed(group: SimGroup, witness: GroupWitness, upto: LogId, rows: bool) -
             with suppress(CodecError):  # peers answer such an entry as undecodable
                 time_ms = max(time_ms, entry.time_ms)
                 for operation in decode_operations(entry.data):
-                    apply_operation(
-                        machine, txn, operation, AppliedAt(entry.id, time_ms), sessions_max=group._sessions_max
-                    )
+                    at = AppliedAt(entry.id, time_ms, entry.level)
+                    apply_operation(machine, txn, operation, at, sessions_max=group._sessions_max)
         return _state(machine, txn, rows)

@@ -30,6 +30,7 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.sim import SimHost
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.raftlog.types import LEVEL
 from shardkv.router import Router, Routing
 from shardkv.server import Gate, GroupServer
 from shardkv.tools.sim.disk import SimWriter
@@ -105,6 +106,7 @@ class SimCluster:
         page_bytes: int = MAX_PAGE_BYTES,
         forming: bool = False,
         machine_of: Callable[[int, int], GroupMachine] = lambda shards, gid: GroupMachine(shards),
+        level: int = LEVEL,
     ) -> None:
         self._world = world
         self._lease_reads = lease_reads
@@ -118,6 +120,8 @@ class SimCluster:
         self._shards = shards
         self._config = config
         self._limits = limits
+        self._level = level
+        """The level that each group begins with."""
         self._groups: dict[int, SimGroup] = {}
         self._listed: dict[int, tuple[str, ...]] = {}
         """Wrong addresses of groups: old ones, or ones that now belong to another group."""
@@ -129,7 +133,15 @@ class SimCluster:
         else:
             serve = self._serve if service else None
             self.store = SimGroup(
-                world, 0, controllers, KvMachine, config=config, limits=limits, forming=forming, service=serve
+                world,
+                0,
+                controllers,
+                KvMachine,
+                config=config,
+                limits=limits,
+                forming=forming,
+                service=serve,
+                level=level,
             )
 
     def _serve(self, group: SimGroup, peer: int, alive: SimPeer) -> None:
@@ -145,6 +157,7 @@ class SimCluster:
             nonce=nonce,
             shards=self._shards,
             wall_ms=partial(self._world._wall_ms, alive.host.name),
+            level=alive.level,
             page_bytes=self._page_bytes,
             cluster=self._id,
         )
@@ -185,6 +198,7 @@ class SimCluster:
                 lease_reads=self._lease_reads,
                 sessions_max=self._sessions_max,
                 forming=self._forms_itself,
+                level=self._level,
             )
         return self._groups[gid]
 
@@ -226,8 +240,14 @@ class SimCluster:
             wall_ms=partial(self._world._wall_ms, host.name),
             page_bytes=self._page_bytes,
             cluster=self._id,
+            level=self._level_now,
         )
         return SimController(host, controller)
+
+    def _level_now(self) -> int:
+        """The cluster's level, for a controller outside of group 0."""
+        peers = self.store.peers.values() if isinstance(self.store, SimGroup) else ()
+        return max((self._level, *(peer.level.committed() for peer in peers)))
 
     def client(
         self,

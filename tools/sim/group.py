@@ -9,12 +9,14 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.admin import answer_upgrade
 from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
 from shardkv.errors import leaves
 from shardkv.kv_machine import VersionedMachine
 from shardkv.protocol import NEEDS, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.membership import ANSWER_S, Formation, admit_replacement, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.access import Role
@@ -25,7 +27,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.storage import LOG_TABLES, StateLost, fill_log, fill_log_recovering, fill_state, state_tables
-from shardkv.raftlog.types import InitialState, LogId, Member, Membership
+from shardkv.raftlog.types import LEVEL, InitialState, LogId, Member, Membership
 from shardkv.server import Gate, GroupServer
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -113,6 +115,13 @@ class SimPeer:
     scope: trio.CancelScope
     died: Callable[[BaseException], None]
     tasks: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
+    nursery: trio.Nursery | None = None
+    """For further tasks, while the peer runs."""
+
+    @property
+    def level(self) -> GroupLevel:
+        """The level of its group. All simulated peers run this program."""
+        return GroupLevel(self.node, lambda peer: LEVEL)
 
     def crash(self) -> None:
         """End it at once. Nothing that it does from now on reaches its disks or the network."""
@@ -122,11 +131,13 @@ class SimPeer:
         self.scope.cancel()
 
 
-def _tells_disk_ids(forming: Formation, sink: RequestSink) -> RequestSink:
+def _about_the_group(forming: Formation, upgrade: Callable[[Request], None], sink: RequestSink) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
+        elif request.method == Method.PEER_UPGRADE:
+            upgrade(request)
         else:
             sink(requests)
 
@@ -156,6 +167,7 @@ class SimGroup:
         compare: bool = False,
         forming: bool = False,
         service: Callable[[SimGroup, int, SimPeer], Any] | None = None,
+        level: int = LEVEL,
     ) -> None:
         self._world = world
         self._gid = gid
@@ -170,7 +182,7 @@ class SimGroup:
         """Whether each peer creates its own disk, like `serve --new`. Otherwise all disks are created together."""
         self._service = service
         self.names = {i: server_name(gid, i) for i in range(peers)}
-        self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)))
+        self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)), level=level)
         self._incarnations = {m.id: m.incarnation for m in self._membership.voters}
         self.peers: dict[int, SimPeer] = {}
         """The peers that are up, by number. `peers[0].node.status().snapshots` counts the snapshots that peer 0 has
@@ -271,7 +283,8 @@ class SimGroup:
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self.names.get)
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
-            host.serve(self._gid, Gate(self._guarded(_tells_disk_ids(forming, turn), fatal), needs_of(self._gid)))
+            sink = _about_the_group(forming, partial(self._upgrade, peer), turn)
+            host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
         else:
             host.serve(self._gid, self._guarded(partial(answer_commands, node), fatal))
         host.resume_request = self._guarded(lambda again: again(), fatal)
@@ -282,6 +295,11 @@ class SimGroup:
         world._nursery.start_soon(self._run, alive)
         if self._service is not None:
             self._service(self, peer, alive)
+
+    def _upgrade(self, peer: int, request: Request) -> None:
+        alive = self.peers.get(peer)
+        if alive is not None and alive.nursery is not None:
+            alive.nursery.start_soon(answer_upgrade, alive.level, request)
 
     def _die(self, peer: int, error: BaseException) -> None:
         if isinstance(error, CorruptRecord):
@@ -367,7 +385,11 @@ class SimGroup:
                 async with trio.open_nursery() as nursery:
                     for task in peer.tasks:
                         nursery.start_soon(task)
-                    await peer.node.run()
+                    peer.nursery = nursery
+                    try:
+                        await peer.node.run()
+                    finally:
+                        peer.nursery = None
                     nursery.cancel_scope.cancel()
         except* StoreError as errors:
             if peer.host.alive:  # the last step of a dead peer reaches nothing, so it may fail

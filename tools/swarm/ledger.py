@@ -15,7 +15,7 @@ from typing import Any
 from shardkv import versioned
 from shardkv.group_machine import GroupMachine
 from shardkv.kv_machine import VersionedMachine
-from shardkv.protocol import Code, Delete, Expire, InstallChunk, Put, Transact, decode_command
+from shardkv.protocol import Code, Delete, Expire, Freeze, Install, InstallChunk, Put, Transact, decode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
@@ -47,6 +47,8 @@ class Ledger:
         """(group, applied position) -> the state hash at that position."""
         self.times: dict[tuple[int, int], int] = {}
         """(group, log index) -> the group's time there."""
+        self.move_levels: dict[tuple[int, int], dict[int, int]] = {}
+        """(shard, change) -> the level at which each group has frozen or installed it."""
         self.copies: set[tuple[int, bytes]] = set()
         """(group, scope) of each copy of a shard that was begun with `wrong_pages`."""
         self.wrong_pages = False
@@ -79,6 +81,17 @@ class Ledger:
         self._require(known == time_ms, f"group {gid}, entry {index}: the time is {known} and {time_ms}")
         self._require(before_ms <= time_ms, f"group {gid}, entry {index}: time falls from {before_ms} to {time_ms}")
 
+    def leveled(self, gid: int, applied: AppliedAt, before: int) -> None:
+        """A peer has applied a command. The level never falls."""
+        where = f"group {gid}, entry {applied.position.index}"
+        self._require(before <= applied.level, f"{where}: the level falls from {before} to {applied.level}")
+
+    def handed_over(self, gid: int, shard: int, num: int, level: int) -> None:
+        """A group at this level has frozen or installed a shard for change `num`. Source and target have one level."""
+        levels = self.move_levels.setdefault((shard, num), {})
+        levels.setdefault(gid, level)
+        self._require(len({*levels.values()}) == 1, f"change {num} moves shard {shard} between levels: {levels}")
+
     def applied(self, gid: int, at: LogId, replica: int, served: Callable[[], set[int]]) -> None:
         """A peer has applied a command that may change the owner of a shard. `served` returns the shards that the
         group serves now. Only the first peer that applies an entry counts."""
@@ -110,11 +123,14 @@ class WatchedMachine(GroupMachine):
         self._ledger = ledger
         self._replica = ledger.replicas
         self._applied_ms = 0
+        self._level = 0
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`."""
         reply = super().apply(txn, command, at, tick)
         self._ledger.timed(self._gid, at, self._applied_ms)
+        self._ledger.leveled(self._gid, at, self._level)
+        self._level = at.level
         self._applied_ms, position = at.time_ms, at.position
         try:
             found: Any = decode_command(command)
@@ -125,6 +141,8 @@ class WatchedMachine(GroupMachine):
             if body[0] == Code.OK:
                 self._ledger.wrote(self._gid, position, found.key, found.value, body[1])
         elif not isinstance(found, Delete | Transact | Expire):
+            if isinstance(found, Freeze | Install) and loads(reply)[0] == Code.OK:
+                self._ledger.handed_over(self._gid, found.shard, found.num, at.level)
             self._ledger.applied(self._gid, position, self._replica, lambda: served_by(self, txn))
             if self._ledger.wrong_pages and isinstance(found, InstallChunk):
                 self._ledger.copies.add((self._gid, scope_of(found.shard, self.record(txn, found.shard))))

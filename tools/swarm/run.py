@@ -26,7 +26,7 @@ from shardkv.kv_machine import VersionedMachine
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.sim import RELIABLE, SimHost
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
 from shardkv.shards import State
 from shardkv.store.engine import StoreError
 from shardkv.tools.checker.history import History, Op
@@ -45,6 +45,7 @@ from shardkv.tools.swarm.nemesis import Nemesis
 from shardkv.tools.swarm.recipes import Recipes
 from shardkv.tools.swarm.returning import Returning, chosen
 from shardkv.tools.swarm.shape import Shape, draw, features
+from shardkv.tools.swarm.upgrade import Upgrade
 
 SAFETY_S = 15.0
 SAFETY_MAX_S = 300.0
@@ -168,6 +169,7 @@ class Run:
         calm = not (self.shape.drift or self.shape.wall_clocks_apart)
         clocks_agree = calm and all(fault.name != "set a wall clock" for fault in faults)
         self.recipes = Recipes(self.cluster, world.rng("recipes"), self.shape.deadline_s, clocks_agree)
+        self.upgrade = Upgrade(self.cluster, self.nemesis)
         self.verdict = Verdict()
         if story is not None:
             story(self)
@@ -189,6 +191,7 @@ class Run:
             page_bytes=shape.page_bytes,
             forming=shape.forming,
             machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
+            level=FIRST_LEVEL if shape.upgrade else LEVEL,
         )
         for gid in range(1, shape.groups + 1):
             cluster.group(gid)
@@ -247,6 +250,8 @@ class Run:
                 nursery.start_soon(self._liar("stranger", Role.NOBODY).run)
             if self.shape.recipes:
                 nursery.start_soon(self.recipes.run)
+            if self.shape.upgrade:
+                nursery.start_soon(self.upgrade.during_faults, self.world.rng("upgrade"), SAFETY_S)
             if self.shape.crowd:
                 nursery.start_soon(crowd, self.clients[0].client, self.shape, self.world.rng("crowd"))
             while self.world.now() - began < SAFETY_MAX_S:
@@ -291,6 +296,8 @@ class Run:
         await self._in_time("every group has a leader", self._leaders)
         controller = self.cluster._controller().controller
         await self._in_time("the running change is finished", lambda: self._finished(controller))
+        if self.shape.upgrade:
+            await self._in_time("the upgrade is finished", self.upgrade.finish)
         await self._in_time("a group is there", lambda: self._a_group(controller))
         await self._in_time("every key can be read and written", lambda: self._served(controller))
         if self.shape.recipes and not self.nemesis.gone:

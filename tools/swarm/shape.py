@@ -93,6 +93,8 @@ class Shape:
     """What a client may do that sends anything to anybody. A second one has no token. NOBODY: there is neither."""
     wrong_addresses: bool
     """Whether the list of each group contains an address of another group."""
+    upgrade: bool
+    """Whether the cluster begins at the first level, and is upgraded during the faults."""
     tcp: bool
     """Whether all hosts use our TCP code, on a simulated network."""
     net: NetConditions
@@ -147,6 +149,7 @@ def features(shape: Shape) -> list[str]:
         "leaders short of space at the end": shape.full_leaders,
         "groups that form": shape.forming,
         "a client that lies": shape.liar > Role.NOBODY,
+        "an upgrade": shape.upgrade,
         "our TCP code": shape.tcp,
         "addresses of other groups": shape.wrong_addresses and shape.groups > 1,
         "entries that wait to be applied": shape.limits.apply_s == 0,
@@ -168,16 +171,13 @@ def draw(seed: int) -> Shape:
     deletes = of("deletes").random() < 0.4
     hurry = of("crowd of changers").random() < 0.12  # each asks for a change while another one is still running
     value_bytes = of("value bytes").choice((0, 0, 0, 0, 3_000, 50_000))
-    raft = _raft(of)
-    disk, rows = _disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
-    if disk.commit_s[1] > raft.election_min_s / 2:
-        rows = 0  # work that has piled up would take minutes if each entry needs its own commit: seed 10064
-        raft = replace(raft, append_bytes_max=2 << 20, effects_bytes_max=4 << 20)
+    raft, disk, rows = _raft_disk_and_rows(of)
+    service = store == "kvraft" and of("service").random() < 0.4
     return Shape(
         seed=seed,
         store=store,
         controllers=1 if store == "kvsrv" else of("controllers").choice((3, 3, 3, 5)),
-        service=store == "kvraft" and of("service").random() < 0.4,
+        service=service,
         store_sessions=of("store sessions").random() < 0.5,
         groups=of("groups").choice((1, 2, 2, 2, 3)),
         replicas=of("replicas").choice((1, 2, 3, 3, 3, 3, 4, 5)),
@@ -212,12 +212,22 @@ def draw(seed: int) -> Shape:
         forming=of("forming").random() < 0.3,
         liar=of("liar").choice((Role.NOBODY, Role.NOBODY, Role.READ, Role.WRITE)),
         wrong_addresses=of("wrong addresses").random() < 0.25,
+        upgrade=service and of("upgrade").random() < 0.6,
         tcp=of("tcp").random() < 0.03,
         net=_net(of),
         disk=disk,
         raft=raft,
         limits=_limits(of),
     )
+
+
+def _raft_disk_and_rows(of: Streams) -> tuple[RaftConfig, DiskConditions, int]:
+    raft = _raft(of)
+    disk, rows = _disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
+    if disk.commit_s[1] > raft.election_min_s / 2:
+        rows = 0  # work that has piled up would take minutes if each entry needs its own commit: seed 10064
+        raft = replace(raft, append_bytes_max=2 << 20, effects_bytes_max=4 << 20)
+    return raft, disk, rows
 
 
 def _maybe(rng: Random, most: float, share: float = 0.4) -> float:

@@ -139,9 +139,10 @@ def test_every_command_of_a_hand_over_is_one_of_those_that_are_looked_for() -> N
         DeleteShard(70, 2),
         Keep(70, 2),
     )
+    commands += tuple(command._replace(level=1) for command in commands[:3])
     assert [encode_command(command)[:2] for command in commands] == list(MOVES)
     steps = [next(_command(plain(encode_command(command)), 1), {}).get("step") for command in commands]
-    assert steps == ["freeze", None, "install", "delete", "keep"]
+    assert steps == ["freeze", None, "install", "delete", "keep", "freeze", None, "install"]
 
 
 def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_logs(tmp_path: Path) -> None:

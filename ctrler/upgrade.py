@@ -1,0 +1,65 @@
+"""How the level of a cluster rises (`shardkv.raftlog.levels`).
+
+The level of a cluster is that of its controllers. They raise their own first, between two changes, and then that of
+each group. So a change has one level from its beginning to its end, and no group gets ahead of the controllers.
+
+**The rule**: it can stop anywhere. A group that is behind goes on serving its shards by the old rules. It is raised by
+the next upgrade, when it joins, or before a shard moves to it or from it (`shardkv.ctrler.moves`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+
+from shardkv.ctrler.moves import ShardGroup, upgrade_refusal
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.group_caller import ATTEMPT_S
+from shardkv.protocol import Method, decode_reply
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.levels import Level, NotRaised
+from shardkv.store.failpoints import remote_step
+
+OWN = remote_step("upgrade.controllers", "the controllers take a higher level")
+GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
+
+GROUP_S = 10.0
+"""How long a group may take. Changes wait meanwhile."""
+
+
+async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
+    """Raise the level of one group, if it is lower. Raises `Refused` and `Unavailable`."""
+    GROUP.begin.reach()
+    body = await group.call(Method.PEER_UPGRADE, [level], deadline_s=deadline_s, attempt_s=attempt_s)
+    try:
+        why = upgrade_refusal(decode_reply(body, 0), group, level)
+    except CodecError as error:
+        why = f"group {group.gid} replied in another format: {error}"
+    if why:
+        raise Refused(why)
+    GROUP.done.reach()
+
+
+async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) -> None:
+    """Raise the level of the controllers, then of these groups. No change may run meanwhile. Raises `Maybe` if it must
+    be asked for again, and `Refused`, which names the groups that stay behind."""
+    OWN.begin.reach()
+    try:
+        await own.raise_to(level)
+    except NotRaised as refusal:
+        raise (Maybe if refusal.later else Refused)(f"the controllers: {refusal}") from refusal
+    OWN.done.reach()
+    behind: list[str] = []
+
+    async def one(group: ShardGroup) -> None:
+        try:
+            await raise_group(group, level, GROUP_S)
+        except (Refused, Unavailable) as problem:
+            behind.append(str(problem))
+
+    async with trio.open_nursery() as nursery:
+        for group in groups:
+            nursery.start_soon(one, group)
+    if behind:
+        raise Refused("; ".join(sorted(behind)))

@@ -1,0 +1,102 @@
+"""Levels: how the rules of apply change, while all peers of a group keep the same state.
+
+Each entry has a level, and is applied by the rules of that level for ever. The level of a group is a part of its
+`Membership`. So it is in the log, in the log's base and in snapshots, and a new peer learns it with the rest. A leader
+gives each entry the level of the latest membership in its log. To raise the level, it appends the same members with a
+higher one.
+
+    level  since  format of the disk  what is different
+    1      0.1.0  2
+    2      0.2.0  3                   sessions keep a number for the reason of a refusal (`shardkv.reasons`);
+                                      commands that move a shard name their level (`shardkv.protocol`)
+
+**The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
+everything as that program does. So a new command, a new stored field and a new result each need a new level.
+
+A program *offers* all levels up to its `LEVEL`. One that does not offer the level of its group is kept out:
+
+* The stamp of a database rises in the transaction that first stores something of the new level
+  (`shardkv.raftlog.storage`). An older program does not open it.
+* Peers name the level that they offer in the handshake, and are refused if a higher one is committed.
+* A peer that gets an entry or a snapshot of an unknown level stops before it stores it (`UnknownLevel`). Version 0.1.0
+  does not look at levels, but it cannot decode a membership of level 2, so it never has an entry after that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+import trio
+
+from shardkv.raftlog.membership import LOOK_AGAIN_S
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, PeerId
+
+RAISE_S = 5.0
+"""How long a leader tries to raise the level of its group."""
+
+
+class NotRaised(Exception):
+    """The level is not raised, or not yet. The text says why. If `later`, another try may succeed, perhaps at another
+    peer."""
+
+    def __init__(self, why: str, *, later: bool) -> None:
+        super().__init__(why)
+        self.later = later
+
+
+class Level(Protocol):
+    """The level of a group, at one of its peers."""
+
+    def committed(self) -> int:
+        """The level, as far as this peer knows. It never falls while the peer runs."""
+        ...
+
+    async def raise_to(self, level: int) -> None:
+        """Return when this level or a higher one is committed. Raises `NotRaised`. After that, or if it is cancelled,
+        the level may still rise."""
+        ...
+
+
+def check_offered(level: int) -> None:
+    """Raise `NotRaised` unless this program offers the level."""
+    if not FIRST_LEVEL <= level <= LEVEL:
+        raise NotRaised(f"this peer offers levels up to {LEVEL}, not {level}", later=False)
+
+
+class GroupLevel:
+    """The `Level` of a Raft group. `offered(peer)` is the highest level of another member, None if it is not connected.
+
+    A member that is away does not hold the group up: `shardkv upgrade` has asked all peers before, and a group that
+    joins later has no choice.
+    """
+
+    def __init__(self, node: Node, offered: Callable[[PeerId], int | None]) -> None:
+        self._node = node
+        self._offered = offered
+
+    def committed(self) -> int:
+        """See `Level`."""
+        return self._node.core.state.committed_level
+
+    async def raise_to(self, level: int) -> None:
+        """See `Level`. Only the leader can raise it."""
+        check_offered(level)
+        with trio.move_on_after(RAISE_S):
+            while self.committed() < level:
+                if not self._node.is_leader():
+                    raise NotRaised("this peer does not lead", later=True)
+                if self._members_offer(level):
+                    self._node.propose_level(level)
+                await trio.sleep(LOOK_AGAIN_S)
+            return
+        raise NotRaised(f"no majority has accepted level {level} within {RAISE_S:g} s", later=True)
+
+    def _members_offer(self, level: int) -> bool:
+        """Whether a majority is known to offer the level. Raises `NotRaised` if a member is known not to."""
+        state = self._node.core.state
+        offers = {peer: offer for peer in state.peers() if (offer := self._offered(peer)) is not None}
+        if old := [str(peer) for peer, offer in offers.items() if offer < level]:
+            raise NotRaised(f"the program of peer {', '.join(old)} does not offer level {level}", later=False)
+        return sum(map(state.membership.is_voter, (state.me, *offers))) >= state.membership.quorum

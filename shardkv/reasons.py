@@ -1,0 +1,63 @@
+"""Why a transaction is impossible: as a number for the state, and in words for clients.
+
+A session keeps the replies of its client, so they are a part of the state and of its hash. From level 2 on, such a
+reply is [code, [reason, detail ...]], and gets its words when it is sent. At level 1 it is [code, words].
+
+**The rule**: the numbers and `_WORDS` never change, because entries of level 1 are applied with these words for ever.
+To tell clients something else, give `worded` a table of its own.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any
+
+from shardkv.protocol import Code, error
+from shardkv.raftlog.codec import dumps, loads
+
+
+class Reason(IntEnum):
+    """Each text begins with the details that follow the number."""
+
+    WORK = 1
+    """[limit] It reads and writes too many bytes."""
+    RESULT = 2
+    """[limit] It returns too many bytes."""
+    VALUE = 3
+    """[key, length] A value would be too long."""
+    SUM = 4
+    """[key] A sum would be out of range."""
+    NO_INTEGER = 5
+    """[key] The value to add to is not a number."""
+    LONG_INTEGER = 6
+    """[key] The value to add to is out of range."""
+
+
+_WORDS: dict[int, tuple[Code, str]] = {
+    Reason.WORK: (Code.TOO_LARGE, "a transaction reads and writes at most {} bytes"),
+    Reason.RESULT: (Code.TOO_LARGE, "a transaction returns at most {} bytes"),
+    Reason.VALUE: (Code.TOO_LARGE, "{!r:.60} would have {} bytes"),
+    Reason.SUM: (Code.NOT_A_NUMBER, "{!r:.60} would not fit into 64 bits"),
+    Reason.NO_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer"),
+    Reason.LONG_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer of 64 bits"),
+}
+_CODES = frozenset(int(code) for code, _ in _WORDS.values())
+_ENCODED_CODES = frozenset(dumps(code) for code in _CODES)
+
+
+def impossible(reason: Reason, *details: bytes | int) -> list[Any]:
+    """The reply for a transaction that cannot be done, as level 2 keeps it."""
+    return error(_WORDS[reason][0], [int(reason), *details])
+
+
+def in_words(reply: list[Any]) -> list[Any]:
+    """The reply with words in the place of its reason. Other replies stay as they are."""
+    if reply[0] not in _CODES or type(reply[1]) is not list:
+        return reply
+    reason, *details = reply[1]
+    return [reply[0], _WORDS[reason][1].format(*details), *reply[2:]]
+
+
+def worded(reply: bytes) -> bytes:
+    """The same for an encoded reply. Its second byte is its code, so nearly none is decoded."""
+    return dumps(in_words(loads(reply))) if reply[1:2] in _ENCODED_CODES else reply

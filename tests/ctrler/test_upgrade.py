@@ -1,0 +1,118 @@
+"""The level of a cluster rises between two changes, and no shard moves between levels."""
+
+import pytest
+import trio
+
+from shardkv.ctrler.api import upgrade
+from shardkv.errors import Maybe, NotANumber, Refused
+from shardkv.raftlog.levels import GroupLevel
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.group import SimPeer
+from shardkv.tools.sim.world import simulate
+
+
+async def old_cluster(world):
+    """Groups 1 and 2 have two shards each, and group 3 waits."""
+    cluster = SimCluster(world, shards=4, service=True, level=1)
+    for gid in range(4):
+        cluster.start_group(gid)
+    control, kv = cluster.controller_client(), cluster.client()
+    await control.init({gid: cluster._servers(gid) for gid in (1, 2)})
+    await kv.put_many({f"key{number}": b"abc" for number in range(20)})
+    return cluster, control, kv
+
+
+def levels(cluster):
+    return [
+        max((peer.level.committed() for peer in group.peers.values()), default=0) for group in cluster._raft_groups()
+    ]
+
+
+async def all_keys_are_there(kv):
+    assert len([row async for row in kv.scan()]) == 20
+
+
+def test_an_upgrade_raises_all_members_and_a_later_group_follows():
+    async def main(world):
+        cluster, control, kv = await old_cluster(world)
+        for _ in range(2):
+            await upgrade(control, 2)
+            assert levels(cluster) == [2, 2, 2, 1]
+        with pytest.raises(NotANumber, match="b'key1' is not an integer"):
+            await kv.add("key1", 1)
+        await control.join({3: cluster._servers(3)})
+        assert levels(cluster) == [2, 2, 2, 2]
+        await all_keys_are_there(kv)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("behind_is", ["source", "target"])
+def test_a_group_that_missed_the_upgrade_is_named_and_is_raised_before_a_shard_moves(behind_is):
+    async def main(world):
+        cluster, control, kv = await old_cluster(world)
+        cluster.group(2).crash()
+        with pytest.raises(Refused, match="group 2 did not answer"):
+            await upgrade(control, 2)
+        cluster.group(2).start()
+        await all_keys_are_there(kv)
+        assert levels(cluster) == [2, 2, 1, 1]
+        await control.leave([2 if behind_is == "source" else 1])
+        assert levels(cluster) == [2, 2, 2, 1]
+        await all_keys_are_there(kv)
+
+    simulate(main)
+
+
+def test_an_upgrade_waits_for_the_change_that_runs():
+    async def main(world):
+        cluster, control, kv = await old_cluster(world)
+        cluster.group(2).crash()
+        with pytest.raises(Maybe):
+            await control.leave([1], deadline_s=2)
+        with pytest.raises(Maybe):
+            await upgrade(control, 2, 5)
+        assert levels(cluster) == [1, 1, 0, 1]
+        cluster.group(2).start()
+        await upgrade(control, 2)
+        assert (levels(cluster)[::2], list((await control.query()).groups)) == ([2, 2], [2])
+        await all_keys_are_there(kv)
+
+    simulate(main)
+
+
+def test_a_group_that_is_ahead_of_the_cluster_gets_no_shard():
+    async def main(world):
+        cluster, control, kv = await old_cluster(world)
+        group = cluster.group(3)
+        await group.peers[await group.wait_leader()].level.raise_to(2)
+        with pytest.raises(Maybe):
+            await control.join({3: cluster._servers(3)}, deadline_s=3)
+        with trio.fail_after(5):
+            while "no shard moves between levels" not in (await control.status())["trouble"]:
+                await trio.sleep(0.1)
+        await all_keys_are_there(kv)
+
+    simulate(main)
+
+
+def test_a_group_with_an_old_peer_cannot_join_an_upgraded_cluster(monkeypatch):
+    async def main(world):
+        cluster, control, _ = await old_cluster(world)
+        await upgrade(control, 2)
+        monkeypatch.setattr(SimPeer, "level", property(lambda peer: GroupLevel(peer.node, lambda other: 1)))
+        with pytest.raises(Refused, match="group 3 cannot take the cluster's level 2: the program of peer"):
+            await control.join({3: cluster._servers(3)})
+        assert list((await control.query()).groups) == [1, 2]
+
+    simulate(main)
+
+
+def test_a_level_that_the_controllers_do_not_offer_is_refused():
+    async def main(world):
+        cluster, control, _ = await old_cluster(world)
+        with pytest.raises(Refused, match="offers levels up to 2, not 3"):
+            await upgrade(control, 3)
+        assert levels(cluster) == [1, 1, 1, 1]
+
+    simulate(main)

@@ -1,0 +1,174 @@
+"""A cluster of the second release, installed from git, is upgraded peer by peer while clients of both versions write."""
+
+import json
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+import shardkv
+from shardkv.config import shard_of
+from shardkv.version import VERSION
+from tests.tools.installed import CHECKOUT, make_environment, pip
+
+RELEASE = "68f5d17"
+PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
+
+LOAD = """
+import select, sys, time, shardkv
+
+name, count = sys.argv[2], 0
+with shardkv.connect_sync(sys.argv[1], deadline_s=60) as kv:
+    kv.put(f"{name}/word", b"abc")
+    print("writing", flush=True)
+    while not select.select([sys.stdin], [], [], 0.02)[0]:
+        count += 1
+        kv.put(f"{name}/{count}", b"%d" % count)
+        assert kv.add(f"{name}/count", 1) == count
+        try:
+            kv.add(f"{name}/word", 1)
+        except shardkv.NotANumber as error:
+            assert str(error) == f"b'{name}/word' is not an integer", error
+        else:
+            raise AssertionError("a word was added to")
+print(count)
+"""
+
+
+class Program:
+    """One version of the command, for one cluster."""
+
+    def __init__(self, python, folder):
+        self.python, self.folder = python, folder
+
+    def run(self, *words):
+        command = [self.python, "-P", "-c", "from shardkv.tools.cli.main import main; main()", *map(str, words)]
+        return subprocess.run(command, cwd=self.folder.parent, capture_output=True, text=True, timeout=120)
+
+    def __call__(self, *words):
+        done = self.run(*words, "--dir", self.folder)
+        assert done.returncode == 0, (words, done.stdout, done.stderr)
+        return done.stdout
+
+    def status(self):
+        rows = map(json.loads, self.run("status", "--json", "--dir", self.folder).stdout.splitlines())
+        return {row["name"]: row for row in rows}
+
+    def until(self, holds):
+        """Wait until this is true of the status."""
+        end = time.monotonic() + 60
+        while not holds(status := self.status()):
+            assert time.monotonic() < end, status
+        return status
+
+    def restart(self, *names):
+        for name in names:
+            self("peer", "stop", name)
+            self("peer", "start", name)
+
+    @contextmanager
+    def load(self, name, counts):
+        """Write meanwhile. A call that fails ends the writer, and the test."""
+        command = [self.python, "-P", "-c", LOAD, self.folder, name]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writer:
+            try:
+                assert writer.stdout.readline() == "writing\n"
+                yield
+                counts[name] = int(writer.communicate("end\n", timeout=90)[0])
+            finally:
+                writer.kill()
+
+
+def install_release(folder):
+    if subprocess.run(["git", "-C", CHECKOUT, "cat-file", "-e", RELEASE], capture_output=True).returncode:
+        pytest.skip(f"this checkout does not have the commit {RELEASE}")
+    make_environment(folder)
+    source = f"git+file://{CHECKOUT}@{RELEASE}"
+    subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", "--no-deps", source], check=True)
+    return folder / "bin/python"
+
+
+def healthy(status):
+    return all(row.get("health") == "ok" for row in status.values())
+
+
+def at_rest(status):
+    return healthy(status) and len({(row["gid"], *row["applied"]) for row in status.values()}) == 4
+
+
+def formats(new):
+    found = new.run("inspect", "info", "--json", *(new.folder / name for name in PEERS))
+    return [json.loads(line)["format"] for line in found.stdout.splitlines()]
+
+
+def compact_group_1(folder):
+    """Write until the logs of group 1 have lost their beginning, so that a new disk needs a snapshot."""
+    with shardkv.connect_sync(folder, deadline_s=60) as kv:
+        for _ in range(24):
+            kv.put("large", bytes(1 << 20))
+
+
+@pytest.mark.system
+@pytest.mark.process
+def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
+    folder = tmp_path / "cluster"
+    old, new = Program(install_release(tmp_path / "old"), folder), Program(sys.executable, folder)
+    counts = {}
+    with ExitStack() as running:
+        running.callback(new, "down")
+        old("up", "--detach", "--shards", 4)
+        old("ctrl", "move", shard := shard_of(b"large", 4), 2)
+        old("ctrl", "move", shard, 1)
+        with old.load("old", counts), new.load("new", counts):
+            compact_group_1(folder)
+            new.until(lambda status: all(status[f"server-1-{peer}"]["log_from"] > 1 for peer in range(3)))
+            new("peer", "kill", "server-1-0")
+            new("peer", "replace", "server-1-0")
+            assert new.until(healthy)["server-1-0"]["snapshots"] == 1  # from an old peer to a new one
+            new.restart("server-0-0", "server-2-0", "server-0-1", "server-1-1", "server-2-1")
+            new("ctrl", "move", shard, 2)
+
+            refused = new.run("upgrade", "--dir", folder)
+            assert refused.returncode == 1
+            assert "version 0.1.0 still runs on server-0-2, server-1-2, server-2-2." in refused.stderr
+            assert [new.status()[name]["version"] for name in PEERS[5:7]] == [VERSION, "0.1.0"]
+            assert "\nlevel: 1\n" in new("status")
+
+            new.restart(*PEERS[6:])
+            assert formats(new) == [2] * 9
+            old.restart(*PEERS[:3])  # back, also the peer whose disk the new version has made
+            old.until(healthy)
+            new.restart(*PEERS[:3])
+
+            assert new("upgrade") == "the cluster is at level 2 now\n"
+            assert new("upgrade") == "the cluster is at level 2 already\n"
+            assert formats(new) == [3] * 9
+            an_old_peer_is_kept_out(old, new)
+            new("group", "add", 3)
+        status = new.until(at_rest)
+        assert {row["level"] for row in status.values()} == {2}
+        assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 4
+        assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
+        with shardkv.connect_sync(folder, deadline_s=60) as kv:
+            stored = {key.decode(): value for key, value, _ in kv.scan()}
+        for name, count in counts.items():
+            assert count > 20 and stored[f"{name}/count"] == b"%d" % count
+            assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
+    assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
+    assert new.run("inspect", "verify", folder).returncode == 0
+    assert new("upgrade") == "the cluster is at level 2 already\n"
+
+
+def an_old_peer_is_kept_out(old, new):
+    name = "server-2-1"
+    new("peer", "stop", name)
+    refused = old.run("peer", "start", name, "--dir", old.folder)
+    assert refused.returncode and "has format 3, but this program reads up to 2" in refused.stderr
+    old("peer", "replace", name)  # a new disk has no stamp that could tell it
+    log = old.folder / "logs" / f"{name}.jsonl"
+    status = new.until(lambda _: "group 2 is at level 2, which peer 1 does not offer" in log.read_text())
+    assert status[name]["mode"] == "recovering"
+    new.restart(name)
+    new.until(healthy)
