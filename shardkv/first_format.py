@@ -14,6 +14,8 @@ WORK = "upgrade.unfinished"
 """A folder in the cluster's directory, from the beginning of a migration to its end."""
 STAMP_MAX = 2
 """The first release wrote no higher stamp."""
+SHARD_RECORD = b"\1"
+"""The first byte of a shard's record."""
 
 _KVSRV = ("shards", "rows", "sessions", "session_order")
 _GROUP = (*_KVSRV, "garbage", "group")
@@ -44,8 +46,8 @@ def is_old_settings(keys: Container[str]) -> bool:
 def way_on(path: Path) -> str:
     """The line about a file or a peer's directory of the first release."""
     return (
-        f"{path} has the format of the first release: stop all peers, gather their directories and settings "
-        f"in one folder, and run `shardkv upgrade --dir {path.parent}`"
+        f"{path} has the format of the first release: stop all peers, gather them in one folder as server-GROUP-PEER, "
+        f"and run `shardkv upgrade --dir {path.parent}`"
     )
 
 

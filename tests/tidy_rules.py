@@ -66,6 +66,8 @@ STAND_ALONE = (
 )
 STAND_ALONE_NEEDS = frozenset({"trio", "outcome", "sniffio"})
 
+MIGRATION, MIGRATION_COMMAND = "shardkv.tools.migration", "tools/cli/upgrade.py"
+
 FILE_LINES_MAX = 1000
 FUNCTION_LINES_MAX = 60
 # "path" or "path::Qualified.name" -> why it may be longer. An entry that is no longer needed is
@@ -326,6 +328,17 @@ def the_simulated_network_stands_alone(tree: Tree) -> list[str]:
     ]
 
 
+def only_its_command_imports_the_migration(tree: Tree) -> list[str]:
+    """And only inside a function: the rules of the first release are loaded for nothing else."""
+    wrong = []
+    for source in tree.houses:
+        for found in source.imports:
+            lazy = source.path == MIGRATION_COMMAND and source.line(found.line).startswith(" ")
+            if MIGRATION in (found.module, f"{found.module}.{found.name}") and not lazy:
+                wrong.append(source.found(found.line, f"only a function of {MIGRATION_COMMAND} imports the migration"))
+    return wrong
+
+
 def folders_are_packages(tree: Tree) -> list[str]:
     """Without `__init__.py`, pytest puts tests/ on the path, and tests/store hides store."""
     present = {source.path for source in tree.sources}
@@ -494,6 +507,7 @@ RULES: tuple[Rule, ...] = (
     one_module_imports_lmdb,
     pure_modules_are_pure,
     the_simulated_network_stands_alone,
+    only_its_command_imports_the_migration,
     folders_are_packages,
     top_level_is_known,
     nothing_is_unpickled_or_evaluated,

@@ -474,7 +474,7 @@ def read_manifest(folder: Path) -> Manifest | None:
     """The manifest of the cluster in `folder`, None if there is none. Raises `SettingsError`."""
     path = folder / FILE
     if not path.exists() and not (folder / WORK).exists():
-        for directory in sorted(folder.glob("server-*-*")):
+        for directory in (folder.absolute(), *sorted(folder.glob("server-*-*"))):
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(way_on(directory))
         return None
@@ -501,8 +501,8 @@ def read_manifest(folder: Path) -> Manifest | None:
         keep_exports=found.integer("keep_exports", 0, MAX_EXPORTS, 0),
         redis=found.integer("redis", 0, MAX_PORT, 0),
         source=found.text("source") if "source" in found else "",
-        secret=_read_token(folder / SECRET_FILE),
-        token=_read_token(folder / TOKEN_FILE, os.environ.get("SHARDKV_CA")),
+        secret=read_token(folder / SECRET_FILE),
+        token=read_token(folder / TOKEN_FILE, os.environ.get("SHARDKV_CA")),
     )
     found.end()
     return manifest
@@ -512,7 +512,8 @@ def _if_there(folder: Path, name: str) -> Path | None:
     return folder.resolve() / name if (folder / name).exists() else None
 
 
-def _read_token(path: Path, ca: str | None = None) -> Token | None:
+def read_token(path: Path, ca: str | None = None) -> Token | None:
+    """The token in a file of a cluster's directory, None if there is no such file. Raises `SettingsError`."""
     authority = Path(ca).absolute() if ca else _if_there(path.parent, CA_FILE)
     try:
         return replace(Token.parse(path.read_text(encoding="ascii")), ca=authority)

@@ -22,13 +22,19 @@ from shardkv.tools.cli.common import (
 @click.command()
 @click.option("--connect", metavar="HOST:PORT,...", help="Some of the cluster's peers, instead of --dir.")
 @dir_option
-def upgrade(connect: str | None, folder: Path) -> None:
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="Migrate data of the first release even if so many directories are missing or damaged that writes may be lost.",
+)
+def upgrade(connect: str | None, folder: Path, accept_loss: bool) -> None:
     """Bring a cluster of an earlier release up to date. It can be interrupted and run again.
 
     First restart the peers with the new version, one after another. Then this command raises the level of the running
     cluster, if every peer offers it. From then on no peer can go back to the old version.
 
-    A cluster of the first release must be stopped instead: its data is migrated.
+    A cluster of the first release must be stopped instead: its data is migrated. --dir must have the directories and
+    settings of all its peers. The original stays in DIR/before-upgrade.
 
     Exit code 1 if a peer does not answer or still has the old version, or if the upgrade is not finished.
 
@@ -39,7 +45,7 @@ def upgrade(connect: str | None, folder: Path) -> None:
 
     with one_line_errors():
         if connect is None and needs_migration(folder):
-            _migrate(folder)
+            _migrate(folder, accept_loss)
             return
     _raise_level(connect, folder)
 
@@ -65,5 +71,9 @@ def _raise_level(connect: str | None, folder: Path) -> None:
     click.echo(f"the cluster is at level {level} {'now' if raised else 'already'}")
 
 
-def _migrate(folder: Path) -> None:
-    fail(f"{folder} has the format of the first release, which this version cannot migrate", UNREACHABLE)
+def _migrate(folder: Path, accept_loss: bool) -> None:
+    """It can take long, and happens once: so its steps are also shown where nobody looks at a terminal."""
+    from shardkv.tools.migration import migrate
+
+    lines = migrate(folder, lambda step: click.echo(f"  {step}", err=True), accept_loss=accept_loss)
+    click.echo("\n".join(lines))

@@ -42,6 +42,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any
 
+from shardkv.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_membership
 from shardkv.raftlog.storage import read_applied, read_base, read_entries
 from shardkv.raftlog.types import EntryKind, Member, Membership
@@ -383,14 +384,18 @@ def export_peer(directory: Path, file: Path) -> Row:
 def import_peer(file: Path, directory: Path, cluster: bytes | None = None) -> Row:
     """Create `directory` from an export, as a peer of `cluster`, or of its own one. Returns {directory, records}.
     Raises `NotThere`, `BadFile`, `StoreError`; then there is no directory."""
+    old = _is_old_export(file)
     with _opened(file) as stream:
         reader = ExportReader(stream, str(file))
+        with_log = len(reader.stamps) == 2
         kinds = groupby(reader.records(), key=itemgetter(0))
         count = 0
         expected: list[list[str]] = []
-        with new_directory(directory) as made:
+        with new_directory(directory, check=not old) as made:
             for stamp in reader.stamps:
-                tables = tables_of(stamp, with_log=len(reader.stamps) == 2)
+                tables = tables_of(stamp, with_log=with_log)
+                if old and stamp.kind == "state":
+                    tables = state_tables_of(stamp.gid, with_log=with_log)
                 expected += [[stamp.kind, table] for table in tables]
                 stamp = replace(stamp, cluster=cluster or stamp.cluster)
                 _, rows = next(kinds, ("", iter(())))
@@ -400,6 +405,21 @@ def import_peer(file: Path, directory: Path, cluster: bytes | None = None) -> Ro
             if sorted(reader.tables) != sorted(expected):
                 raise BadFile(f"{file} does not have each table of a peer once")
     return {"directory": str(directory), "records": count}
+
+
+def _is_old_export(file: Path) -> bool:
+    """Whether the first release wrote it. The first record of a shard says so. A peer without one has no keys, so the
+    end of its export is near, where all tables are known."""
+    with _opened(file) as stream:
+        reader = ExportReader(stream, str(file))
+        stamp = reader.stamps[-1]
+        if stamp.version > STAMP_MAX:
+            return False
+        for _, table, _, payload in reader.records():
+            if table.partition("@")[0] == "shards":
+                return payload[:1] == SHARD_RECORD
+        tables = {table for kind, table in reader.tables if kind == "state"}
+        return tables == set(state_tables_of(stamp.gid, with_log=len(reader.stamps) == 2))
 
 
 @contextmanager
@@ -439,9 +459,12 @@ def copy_peer(directory: Path, new: Path) -> Row:
 
 def restore_peer(file: Path, directory: Path) -> Row:
     """Create `directory` from an export, as a peer of the new cluster in its folder. Returns {directory, records,
-    cluster}. Raises `NotThere`, `StoreError`; then there is no directory."""
+    cluster}. Raises `NotThere`, `StoreError`; then there is no directory. A peer of the first release stays as it was,
+    until `shardkv upgrade` makes a cluster of its folder."""
     with _opened(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
+    if _is_old_export(file):
+        return {**import_peer(file, directory), "cluster": stamp.cluster.hex()}
     folder, name = directory.parent, peer_name(stamp.gid, stamp.peer)
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from shardkv.first_format import is_old_peer, way_on
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.inspect.commands import DIRECTORY, show
 from shardkv.tools.inspect.reader import ask
@@ -59,7 +60,13 @@ def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> N
              shardkv up --detach --dir restored
     --json: one object: directory records, and cluster, the new id.
     """
-    show(ask("move" if same_cluster else "import", file, directory), as_json, _verified)
+
+    def text(found: Row) -> str:
+        if is_old_peer(directory):
+            return f"{directory}: {found['records']} records, with the right checksums. {way_on(directory)}"
+        return _verified(found)
+
+    show(ask("move" if same_cluster else "import", file, directory), as_json, text)
 
 
 def _verified(found: Row) -> str:

@@ -1,0 +1,117 @@
+"""What each release has stored (`write_data.py`) opens whole, and can be used. That of the first one is migrated."""
+
+import json
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, suppress
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.tools.cluster import LocalCluster
+from shardkv.tools.inspect.export import restore_peer
+from tests.releases.stored import FIRST, RELEASES, call, expected, unpack
+
+CLOCK_SLACK_S = 600
+
+
+@pytest.fixture(params=RELEASES)
+def top(request, tmp_path, monkeypatch):
+    monkeypatch.delenv("SHARDKV_TOKEN")
+    return unpack(f"data-{request.param}", tmp_path)
+
+
+def upgraded(top, name, monkeypatch):
+    monkeypatch.setenv("SHARDKV_DIR", str(top / name))
+    if top.name == FIRST:
+        call("upgrade")
+    return top / name
+
+
+async def use(kv, wanted):
+    with trio.fail_after(30):  # keys whose time came while nothing ran
+        while {key.hex() async for key, _, _ in kv.scan(prefix=b"ttl/")} & set(wanted["expiring"]):
+            await trio.sleep(0.1)
+    assert {key: (value, version) async for key, value, version in kv.scan()} == wanted["keys"]
+    for key, row in wanted["rows"].items():
+        assert tuple(await kv.get(key)) == wanted["keys"][key]
+        left, ttl = await kv.ttl(key), row.get("ttl")
+        assert left is None if ttl is None else ttl - (time.time() - row["written"]) - CLOCK_SLACK_S <= left <= ttl
+    for key, version in wanted["deleted"].items():
+        assert await kv.put(bytes.fromhex(key), b"later", 0) > (version if wanted["no_version_twice"] else 0)
+    version = wanted["keys"][b"often"][1]
+    assert await kv.put(b"often", b"later", version) == version + 1
+    await kv.delete(b"often")
+    assert await kv.put(b"often", b"again", 0) > version + 1
+
+
+async def rights(controllers, token):
+    found = []
+    with suppress(shardkv.KvError):
+        async with shardkv.connect(controllers, token=token) as kv:
+            await kv.get("often")
+            found.append("read")
+            await kv.put("by-token", b"x")
+            found.append("write")
+    return found
+
+
+def run_and_use(folder, wanted):
+    cluster = LocalCluster(folder)
+
+    async def as_client():
+        async with shardkv.connect(cluster.manifest.controllers, deadline_s=30) as kv:
+            await use(kv, wanted)
+        for name, token in wanted["tokens"].items():
+            may = {"reader": ["read"], "writer": ["read", "write"], "removed": []}[name]
+            assert await rights(cluster.manifest.controllers, token) == may
+
+    try:
+        assert json.loads(call("up", "--detach", "--json"))["troubles"] == {}
+        trio.run(as_client)
+        config = json.loads(call("ctrl", "query", "--json"))
+        assert {key: config[key] for key in wanted["config"]} == wanted["config"]
+        assert len(call("ctrl", "history", "--json").splitlines()) == config["num"]
+        call("ctrl", "move", 1, 3 - config["shards"][1])
+        assert {(row["health"], row["repaired"] or None) for row in trio.run(cluster.status)} == {("ok", None)}
+    finally:
+        call("down")
+    call("inspect", "verify", folder)
+
+
+@pytest.mark.process
+def test_a_cluster_that_was_killed_goes_on(top, monkeypatch):
+    wanted = expected(top, "cluster")
+    assert any(wanted["entries_only_in_log"].values())
+    run_and_use(upgraded(top, "cluster", monkeypatch), wanted)
+
+
+@pytest.mark.process
+def test_exports_become_a_cluster(top, monkeypatch):
+    for file in sorted((top / "exports").iterdir()):
+        restore_peer(file, top / "restored" / file.stem)
+    run_and_use(upgraded(top, "restored", monkeypatch), expected(top, "exports"))
+
+
+@pytest.mark.parametrize("top", [release for release in RELEASES if release != FIRST], indirect=True)
+async def test_a_folder_that_was_killed_goes_on(top):
+    async with shardkv.open(top / "folder") as kv:
+        await use(kv, expected(top, "folder"))
+
+
+@pytest.mark.process
+def test_settings_without_data_start_a_cluster(top, monkeypatch):
+    with ExitStack() as stack:
+        for file in upgraded(top, "settings", monkeypatch).glob("server-*.toml"):
+            command = [sys.executable, "-m", "shardkv.tools.serve", "--new", file]
+            stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
+        call("ctrl", "join", 1)
+        call("put", "a", "b")
+        assert call("get", "a").split()[0] == "b"
+
+
+@pytest.mark.parametrize("top", [release for release in RELEASES if release != FIRST], indirect=True)
+def test_a_history_is_still_legal(top):
+    call("check", top / "history.jsonl")
