@@ -8,6 +8,8 @@ on `shardkv.raftlog` and `shardkv.store`. They do not know `shardkv.ctrler`, whi
 
 **The rule**: a group's state machine decides which shards the group owns, while it applies log entries. Nobody else
 does. Each read checks the owner in the same state that it reads.
+
+PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported shardkv before it starts pytest.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy_rules import HOUSES
+from tests.tidy_rules import HOUSES, LINKED
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 LIMIT_S = 100.0
@@ -127,13 +127,21 @@ def make_environment(folder: Path) -> Path:
     return site
 
 
-def build_wheel(folder: Path, options: tuple[str, ...]) -> Path:
-    """The wheel of the checkout, built from a copy: a build writes into its source."""
-    source, wheels = folder / "source", folder / "wheels"
+def copy_without_links(source: Path) -> None:
+    """What a build needs of the checkout, as a zip or a clone without symbolic links has it: a file in place of each link."""
     for house in HOUSES:
         shutil.copytree(CHECKOUT / house, source / house, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     for file in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(CHECKOUT / file, source)
+    for house in LINKED:
+        (source / "shardkv" / house).unlink()
+        (source / "shardkv" / house).write_text(f"../{house}")
+
+
+def build_wheel(folder: Path, options: tuple[str, ...]) -> Path:
+    """The wheel of the checkout, built from a copy: a build writes into its source."""
+    source, wheels = folder / "source", folder / "wheels"
+    copy_without_links(source)
     command = [*pip(), *options, "wheel", "--no-deps", "-w", wheels, source]
     built = subprocess.run(command, capture_output=True, text=True)
     if built.returncode and re.search(r"No matching distribution|NewConnectionError", built.stderr):

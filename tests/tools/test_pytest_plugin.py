@@ -28,7 +28,8 @@ from shardkv.testing import (
     start_group,
 )
 from shardkv.tools.processes import is_locked
-from shardkv.tools.pytest_plugin import seed_range, without_seed
+from shardkv.tools.pytest_plugin.items import without_seed
+from shardkv.tools.pytest_plugin.options import seed_range
 from shardkv.tools.sim.faults import FAULTS
 from shardkv.tools.sim.watch import Watch
 from tests.tools.installed import CHECKOUT, Install

@@ -1,18 +1,23 @@
-"""The wheel in other people's projects: one import name, types, and a pytest plugin that is silent until it is used."""
+"""The wheel in other people's projects: one import name, types, and a pytest plugin that is silent until it is used.
+
+The wheel is built from a source without symbolic links, as a zip is.
+"""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
 
 from shardkv.version import VERSION
-from tests.tidy_rules import HOUSES, Tree
-from tests.tools.installed import CHECKOUT, Install
+from tests.tidy_rules import HOUSES, LINKED, Tree
+from tests.tools.installed import CHECKOUT, WITHOUT_HYPOTHESIS, Install, copy_without_links
 
 NEIGHBOUR = {
     "tools/__init__.py": "",
@@ -116,6 +121,46 @@ def test_a_project_may_have_modules_of_the_same_names(installed: Install, tmp_pa
     assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout
     said = [line for line in done.stdout.splitlines() if "shardkv" in line and not line.startswith("plugins: ")]
     assert said == [], "the plugin is silent where no test uses it"
+
+
+def test_a_program_may_import_shardkv_and_then_start_pytest(installed: Install, tmp_path: Path) -> None:
+    lay_out(tmp_path, {"test_one.py": "def test_one(): pass"})
+    code = f"import shardkv, pytest; raise SystemExit(pytest.main(['-W', 'error', *{WITHOUT_HYPOTHESIS}]))"
+    done = installed.run("python", "-c", code, cwd=tmp_path)
+    assert done.returncode == 0 and "1 passed in" in done.stdout, done.stdout
+
+
+@pytest.mark.process
+def test_the_demo_passes_outside_the_checkout(installed: Install, tmp_path: Path) -> None:
+    done = installed.run("shardkv", "demo", "--peers", "3", cwd=tmp_path)
+    assert done.returncode == 0 and "the killed peer was back" in done.stdout, done.stdout
+
+
+def build(source: Path, what: str) -> subprocess.CompletedProcess[str]:
+    """Build as pip does it, into `source/dist`."""
+    code = f"from setuptools import build_meta; build_meta.build_{what}('dist')"
+    return subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, text=True)
+
+
+def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_path: Path) -> None:
+    copy_without_links(tmp_path / "zip")
+    assert build(tmp_path / "zip", "sdist").returncode == 0
+    with tarfile.open(tmp_path / f"zip/dist/shardkv-{VERSION}.tar.gz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    source = tmp_path / f"shardkv-{VERSION}"
+    folders = tuple(f"{house}/" for house in HOUSES)
+    assert {path for path in Tree(CHECKOUT).paths if path.startswith(folders)} <= set(Tree(source).paths)
+
+    (source / "shardkv/store").write_text("../store")
+    (source / "shardkv/tools").write_text("mine")
+    assert "shardkv/tools has to be a symbolic link to ../tools" in build(source, "editable").stderr
+    assert (source / "shardkv/tools").read_text() == "mine"
+    (source / "shardkv/tools").unlink()
+    assert build(source, "editable").returncode == 0
+    assert [(source / "shardkv" / house).resolve() for house in LINKED] == [source / house for house in LINKED]
+
+    shutil.rmtree(source / "ctrler")
+    assert build(source, "wheel").stderr == "this source of shardkv is not whole: ctrler/__init__.py is missing\n"
 
 
 def test_a_typed_program_can_use_the_client(installed: Install, tmp_path: Path) -> None:

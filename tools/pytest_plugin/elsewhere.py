@@ -19,6 +19,9 @@ from typing import Any
 
 import pytest
 
+from shardkv.tools.pytest_plugin.items import is_simulated
+from shardkv.tools.pytest_plugin.options import given, second_name, seeds_of
+
 TESTS = 5
 """How many tests a task has. It takes a second to start pytest."""
 
@@ -26,36 +29,30 @@ Reports = tuple[list[dict[str, Any]], str]
 """The reports of some tests, and what pytest printed."""
 Elsewhere = tuple[Executor, dict[str, Future[Reports]]]
 """The executor, and the task of each test, by its name."""
-_elsewhere = pytest.StashKey[Elsewhere]()
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options of both sides."""
-    group = parser.getgroup("shardkv")
-    group.addoption(
-        "--sim-executor",
-        metavar="MODULE:NAME",
-        help="run simulated tests elsewhere: a function that returns a concurrent.futures.Executor",
-    )
-    group.addoption("--sim-reports", metavar="FILE", help="write the report of each test to a file; workers use this")
+_ELSEWHERE = "_shardkv_elsewhere"
+"""The attribute of pytest's configuration that holds it."""
 
 
 # --- where pytest was started ------------------------------------------------------------------------------------------
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Give the simulated tests to the executor."""
     config = session.config
-    name = config.getoption("--sim-executor")
-    tests = [item.nodeid for item in session.items if "shardkv_seed" in getattr(item, "fixturenames", ())]
-    if name is None or not tests or config.option.collectonly:
+    if (name := given(config, "--sim-executor")) is None or config.option.collectonly:
         return
+    tests = [item.nodeid for item in session.items if is_simulated(item)]
+    if not tests:
+        return
+    # They come first. A test that runs here keeps fixtures for the next one, which therefore has to run here too.
+    session.items.sort(key=lambda item: not is_simulated(item))
     executor, options = _executor(name), _options(config)
     tasks: dict[str, Future[Reports]] = {}
     for first in range(0, len(tests), TESTS):
         part = tests[first : first + TESTS]
         tasks |= dict.fromkeys(part, executor.submit(run_tests, str(config.rootpath), options, part))
-    config.stash[_elsewhere] = executor, tasks
+    setattr(config, _ELSEWHERE, (executor, tasks))
 
 
 def _executor(name: str) -> Executor:
@@ -73,19 +70,17 @@ def _executor(name: str) -> Executor:
 
 def _options(config: pytest.Config) -> list[str]:
     """The same seeds and limits as here."""
-    from shardkv.tools.pytest_plugin import seeds_of
-
     seeds = seeds_of(config)
-    found = ["--sim-seeds", f"{seeds[0]}-{seeds[-1]}"]
-    if (limit := config.getoption("--sim-limit")) is not None:
-        found += ["--sim-limit", f"{limit:g}"]
+    found = [f"{second_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
+    if (limit := given(config, "--sim-limit")) is not None:
+        found += [f"{second_name('--sim-limit')}={limit:g}"]
     return found
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> bool | None:
     """Wait for the reports of a test that runs elsewhere."""
-    elsewhere = item.config.stash.get(_elsewhere, None)
+    elsewhere: Elsewhere | None = getattr(item.config, _ELSEWHERE, None)
     if elsewhere is None or item.nodeid not in elsewhere[1]:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
@@ -106,7 +101,7 @@ def _reports(item: pytest.Item, found: Sequence[dict[str, Any]], output: str) ->
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Start no further tasks."""
-    executor, tasks = session.config.stash.get(_elsewhere, (None, {}))
+    executor, tasks = getattr(session.config, _ELSEWHERE, (None, {}))
     for task in tasks.values():
         task.cancel()
     if executor is not None:
@@ -121,7 +116,7 @@ def run_tests(directory: str, options: Sequence[str], tests: Sequence[str]) -> R
     with TemporaryDirectory() as folder:
         file = Path(folder, "reports")
         file.touch()
-        own = ["-p", "no:cacheprovider", f"--rootdir={directory}", f"--sim-reports={file}"]
+        own = ["-p", "no:cacheprovider", f"--rootdir={directory}", f"{second_name('--sim-reports')}={file}"]
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *own, *options, *tests],
             cwd=directory,
@@ -149,5 +144,5 @@ class _Reporter:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Write reports if this is a worker."""
-    if file := config.getoption("--sim-reports"):
+    if file := given(config, "--sim-reports"):
         config.pluginmanager.register(_Reporter(config, file))

@@ -1,4 +1,4 @@
-"""The fixture `world`: a simulated network (`shardkv.tools.simnet`) for asynchronous tests.
+"""Tests with the fixture `world`: a simulated network (`shardkv.tools.simnet`) for asynchronous tests.
 
     async def test_x(world): ...
 
@@ -14,7 +14,7 @@ import os
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from itertools import zip_longest
 from pathlib import Path
@@ -23,57 +23,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from shardkv.tools.pytest_plugin import limit_of, note, reproduce
+from shardkv.tools.pytest_plugin.items import is_ours, reproduce, state_if_any, uses
+from shardkv.tools.pytest_plugin.options import given, second_name
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet import World
-    from shardkv.tools.simnet.faults import Plan
 
 Event = tuple[str, float, str, str, bytes]
 """What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""
 OTHER_MARKS = ("trio", "anyio", "asyncio")
 """By these marks other plugins recognize their tests."""
-WORLD = pytest.StashKey["World"]()
-"""The world of a test, when it has been made."""
-PLAN = pytest.StashKey["tuple[Plan, float]"]()
-"""The faults and the limit with which a test is to be played, instead of its own."""
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """To look for what a seed does not control."""
-    group = parser.getgroup("shardkv")
-    group.addoption(
-        "--sim-twice",
-        action="store_true",
-        help="play each test in a simulated network a second time, in another process, and compare",
-    )
-    group.addoption(
-        "--sim-events",
-        metavar="FILE",
-        help="write what happens in a simulated network to a file: as a page if its name ends with .html, else as lines",
-    )
-
-
-@pytest.fixture
-def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
-    """A simulated network. An `async def` test with this fixture runs in it; in a `def` test call `world.run(main)`."""
-    from shardkv.tools.simnet import World
-
-    item = request.node
-    plan, limit_s = item.stash.get(PLAN, (_marked_plan(item), limit_of(item)))
-    made = item.stash[WORLD] = World(shardkv_seed, limit_s=limit_s, plan=plan)
-    note(item, lambda: [*made.report(), reproduce(item, shardkv_seed)])
-    yield made
-    made.close()
-
-
-def _marked_plan(item: pytest.Item) -> Plan | None:
-    from shardkv.tools.simnet.faults import Fault, Plan
-
-    marker = item.get_closest_marker("sim_world")
-    if marker is None:
-        return None
-    return Plan(tuple(Fault(*fault) for fault in marker.args[1:]), tuple(marker.kwargs.get("off", ())))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -81,14 +40,28 @@ def pytest_pycollect_makeitem(collector: Any, name: str, obj: object) -> Any:
     """Collect a test that runs in a world as one without `async`."""
     if not inspect.iscoroutinefunction(obj) or not collector.istestfunction(obj, name):
         return None
-    cls = collector.obj if isinstance(collector, pytest.Class) else None
-    fixtures = collector.session._fixturemanager.getfixtureinfo(collector, obj, cls)
-    found = fixtures.name2fixturedefs.get("world")
-    if not found or found[-1].func.__module__ != __name__:
+    if not _may_get_our_world(collector, obj):
         return None
+    own = vars(collector.obj).get(name)
     plain = _plain(obj)
     setattr(collector.obj, name, plain)  # from where pytest takes it when the test runs
-    return list(collector._genfunctions(name, plain))
+    items = list(collector._genfunctions(name, plain))
+    if all(uses(item, "world") for item in items):
+        return items
+    if own is None:  # its `world` is a parameter, so the test is none of ours
+        delattr(collector.obj, name)
+    else:
+        setattr(collector.obj, name, own)
+    return None
+
+
+def _may_get_our_world(collector: Any, test: object) -> bool:
+    try:
+        cls = collector.obj if isinstance(collector, pytest.Class) else None
+        found = collector.session._fixturemanager.getfixtureinfo(collector, test, cls).name2fixturedefs.get("world")
+    except (AttributeError, TypeError):  # a pytest with other private names must still run the tests of others
+        return False
+    return bool(found) and is_ours(found[-1])
 
 
 def _plain(test: Callable[..., Any]) -> Callable[..., Any]:
@@ -102,20 +75,21 @@ def _plain(test: Callable[..., Any]) -> Callable[..., Any]:
     plain.pytestmark = [  # type: ignore[attr-defined]
         mark for mark in marks if mark.name not in OTHER_MARKS and "anyio_backend" not in mark.args
     ]
-    plain.runs_in_world = True  # type: ignore[attr-defined]
+    plain._shardkv_in_world = True  # type: ignore[attr-defined]
     plain._trio_test_runner_wrapped = True  # type: ignore[attr-defined]  # a mark of the whole module says "trio"
     return plain
 
 
-def _runs_in_world(item: pytest.Item) -> bool:
-    return getattr(getattr(item, "obj", None), "runs_in_world", False)
+def runs_in_world(node: object) -> bool:
+    """Whether this is an `async def` test that runs inside of its world."""
+    return isinstance(node, pytest.Function) and getattr(node.obj, "_shardkv_in_world", None) is True
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Run the test in its world."""
     __tracebackhide__ = True
-    if not _runs_in_world(pyfuncitem):
+    if not runs_in_world(pyfuncitem):
         return None
     world: Any = pyfuncitem.funcargs["world"]
     arguments = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
@@ -126,32 +100,34 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 # --- what happened -------------------------------------------------------------------------------------------------------
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
     """Write down what happens in the world of a test, and compare it with a second run, if these options are given."""
-    twice, file = item.config.getoption("--sim-twice"), item.config.getoption("--sim-events")
-    world = item.stash.get(WORLD, None)
+    world = state.world if (state := state_if_any(item)) else None
+    twice, file = given(item.config, "--sim-twice"), given(item.config, "--sim-events")
     if world is None or not (twice or file):
-        return (yield)
+        yield
+        return
     events: list[Event] = []
     world._trace.log = lambda *event: events.append(event)
+    outcome = yield
     try:
-        result = yield
-    finally:
         if file:
             _write_events(Path(file), item.name, world, events)
-    if twice:
-        _compare([_event_text(*event) for event in events], _play_again(item, world.seed))
-    return result
+        if twice and outcome.excinfo is None:
+            _compare([_event_text(*event) for event in events], _play_again(item, world.seed))
+    except (OSError, pytest.fail.Exception) as error:
+        if not hasattr(outcome, "force_exception"):  # before pluggy 1.1
+            raise
+        outcome.force_exception(error)
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
     """Forget the world of a test when all is over: it takes memory."""
-    result = yield
-    if WORLD in item.stash:
-        del item.stash[WORLD]
-    return result
+    yield
+    if (state := state_if_any(item)) is not None:
+        state.world = None
 
 
 def _write_events(file: Path, test: str, world: World, events: list[Event]) -> None:
@@ -173,7 +149,7 @@ def _play_again(item: pytest.Item, seed: int) -> list[str]:
     env["PYTHONHASHSEED"] = "1" if env.get("PYTHONHASHSEED") != "1" else "2"
     with TemporaryDirectory() as folder:
         file = Path(folder, "events")
-        command = [sys.executable, "-m", *shlex.split(reproduce(item, seed)), "--sim-events", str(file)]
+        command = [sys.executable, "-m", *shlex.split(reproduce(item, seed)), second_name("--sim-events"), str(file)]
         done = subprocess.run(
             command, cwd=item.config.invocation_params.dir, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )
@@ -207,7 +183,7 @@ class _Later:
 @pytest.hookimpl(tryfirst=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Any:
     """Keep a fixture for later if it is asynchronous, or needs one that is."""
-    if not _runs_in_world(request.node):
+    if not runs_in_world(request.node):
         return None
     func = fixturedef.func
     arguments = {name: request.getfixturevalue(name) for name in fixturedef.argnames}
@@ -224,19 +200,19 @@ async def _with_fixtures(test: Callable[..., Any], arguments: dict[str, Any]) ->
     __tracebackhide__ = True
     made: dict[_Later, Any] = {}
 
-    async def value(given: Any) -> Any:
-        if not isinstance(given, _Later):
-            return given
-        if given not in made:
-            func, kwargs = given.func, {name: await value(argument) for name, argument in given.arguments.items()}
+    async def value(later: Any) -> Any:
+        if not isinstance(later, _Later):
+            return later
+        if later not in made:
+            func, kwargs = later.func, {name: await value(argument) for name, argument in later.arguments.items()}
             if inspect.isasyncgenfunction(func):
-                made[given] = await stack.enter_async_context(asynccontextmanager(func)(**kwargs))
+                made[later] = await stack.enter_async_context(asynccontextmanager(func)(**kwargs))
             elif inspect.isgeneratorfunction(func):
-                made[given] = stack.enter_context(contextmanager(func)(**kwargs))
+                made[later] = stack.enter_context(contextmanager(func)(**kwargs))
             else:
                 found = func(**kwargs)
-                made[given] = await found if inspect.isawaitable(found) else found
-        return made[given]
+                made[later] = await found if inspect.isawaitable(found) else found
+        return made[later]
 
     async with AsyncExitStack() as stack:
         await test(**{name: await value(argument) for name, argument in arguments.items()})

@@ -14,9 +14,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from _pytest.runner import runtestprotocol
 
-from shardkv.tools.pytest_plugin.network import PLAN, WORLD
+from shardkv.tools.pytest_plugin.items import file_of, state_of, uses
+from shardkv.tools.pytest_plugin.network import runs_in_world
+from shardkv.tools.pytest_plugin.options import given
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.faults import Plan
@@ -25,28 +26,25 @@ SECONDS = 60.0
 """How long a smaller world is looked for."""
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option."""
-    parser.getgroup("shardkv").addoption(
-        "--shrink",
-        action="store_true",
-        help="when a test in a simulated network fails, find the smallest world in which it does, and write it as a test",
-    )
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
     """Play a test, and if it fails, the smaller worlds."""
-    if not item.config.getoption("--shrink") or "world" not in getattr(item, "fixturenames", ()):
+    if not given(item.config, "--shrink") or not uses(item, "world"):
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    reports = runtestprotocol(item, log=False, nextitem=nextitem)
+    reports = _run(item, nextitem)
     if (failure := _failure(reports)) is not None and isinstance(item, pytest.Function):
         reports = _shrunk(item, nextitem, reports, failure)
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True
+
+
+def _run(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
+    from _pytest.runner import runtestprotocol  # a private name: only `--shrink` may depend on it
+
+    return runtestprotocol(item, log=False, nextitem=nextitem)
 
 
 def _failure(reports: list[pytest.TestReport]) -> tuple[Any, ...] | None:
@@ -64,7 +62,9 @@ def _shrunk(
     """The reports of the smallest world, with the place of the new test."""
     from shardkv.tools.simnet.faults import Plan, smallest
 
-    world = item.stash[WORLD]
+    state = state_of(item)
+    if (world := state.world) is None:
+        return reports
     until = time.monotonic() + SECONDS
     limit_s = world.limit_s if world._ended_s is None else min(world.limit_s, 2 * world._ended_s + 60)
 
@@ -72,8 +72,8 @@ def _shrunk(
         nonlocal reports
         if time.monotonic() > until:
             return False
-        item.stash[PLAN] = plan, limit_s
-        found = runtestprotocol(item, log=False, nextitem=nextitem)
+        state.plan = plan, limit_s
+        found = _run(item, nextitem)
         same = _failure(found) == failure
         reports = found if same else reports
         return same
@@ -81,7 +81,7 @@ def _shrunk(
     drawn = Plan(tuple(world.faults))
     hosts = [name for name in world.net.hosts if name != world.here.name]
     plan = smallest(drawn, hosts, play) if play(drawn) else None
-    del item.stash[PLAN]
+    state.plan = None
     if plan is None:
         lines = ["The test does not fail in the same way when it is played again. `--sim-twice` may say why."]
     else:
@@ -96,7 +96,7 @@ def _shrunk(
 def _written(item: pytest.Function, seed: int, plan: Plan) -> str:
     """Write the new test. Returns where it is."""
     name = f"{item.originalname}_seed_{seed}"
-    path = item.path.with_name(f"{name}.py")
+    path = file_of(item).with_name(f"{name}.py")
     try:
         path.write_text("".join(f"{line}\n" for line in _lines(item, name, seed, plan)), encoding="utf-8")
     except ValueError as error:
@@ -130,7 +130,7 @@ def _lines(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[
         if parameter != "shardkv_seed":
             yield f'@pytest.mark.parametrize("{parameter}", [{_literal(parameter, value)}])'
     arguments = ", ".join(info.argnames)
-    is_async = getattr(item.obj, "runs_in_world", False)
+    is_async = runs_in_world(item)
     yield f"{'async ' if is_async else ''}def {name}({arguments}):"
     yield f"    {'await ' if is_async else ''}{call}({arguments})"
 

@@ -17,7 +17,6 @@ import trio
 from outcome import Outcome, acapture
 
 from shardkv.tools.simnet import tasks
-from shardkv.tools.simnet.clocks import Speed, set_speed
 from shardkv.tools.simnet.current import HOST
 from shardkv.tools.simnet.files import Folder, close_files
 from shardkv.tools.simnet.tcp import End, Listener, Options
@@ -25,6 +24,7 @@ from shardkv.tools.simnet.udp import UdpPort
 from shardkv.tools.simnet.waiting import ANYWHERE, fail
 
 if TYPE_CHECKING:
+    from shardkv.tools.simnet.clocks import Speed
     from shardkv.tools.simnet.network import Address
     from shardkv.tools.simnet.world import World
 
@@ -306,6 +306,8 @@ class Host:
         speed, time-outs too: with 1.1, ten seconds last only nine."""
         now = self._world._clock.now
         if speed != 1.0 or self._speed is not None:
+            from shardkv.tools.simnet.clocks import set_speed  # it imports private names of Trio, which may be gone
+
             set_speed(self._world, self, speed)
         self._wall_offset_s = now + ahead_s - self._monotonic_s()
         wrong = [f"{abs(ahead_s):g} s {'ahead' if ahead_s > 0 else 'behind'}"] if ahead_s else []

@@ -1,0 +1,140 @@
+"""The fixtures. Each one imports what it needs when a test uses it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from shardkv.tools.pytest_plugin.items import limit_of, reproduce, state_of
+from shardkv.tools.pytest_plugin.options import seeds_of
+
+if TYPE_CHECKING:
+    from shardkv.raftlog.machine import StateMachine
+    from shardkv.tools.cluster import ProcessCluster
+    from shardkv.tools.sim.world import Simulation
+    from shardkv.tools.simnet import World
+    from shardkv.tools.simnet.faults import Plan
+
+FIXTURES = ("shardkv_seed", "shardkv_sim", "shardkv_cluster", "world")
+
+
+@pytest.fixture
+def shardkv_seed(request: pytest.FixtureRequest) -> int:
+    """The seed of this test's simulations."""
+    if (marker := request.node.get_closest_marker("sim_world")) is not None:
+        return int(marker.args[0])
+    return int(getattr(request, "param", seeds_of(request.config)[0]))
+
+
+@pytest.fixture
+def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[Simulation]:
+    """`shardkv_sim(body)` runs `await body(world)` in a simulated world. For tests without `async`."""
+    with _borrowed_trio():
+        from shardkv.tools.sim.world import Simulation
+
+        if inspect.iscoroutinefunction(request.function):
+            text = "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
+            pytest.fail(text, False)
+        item = request.node
+        simulation = Simulation(shardkv_seed, limit_of(item))
+        state_of(item).notes.append(lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
+        yield simulation
+
+
+@pytest.fixture
+def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Callable[..., ProcessCluster]]:
+    """Starts clusters of real processes: `async with shardkv_cluster(groups=1) as cluster`, or `with` in a test without
+    `async`. All processes end with the test, also if it fails. With `machine=Counter` the peers run your own state machine,
+    and the cluster is a `ProcessGroup`."""
+    from shardkv.tools.cluster import ProcessCluster
+    from shardkv.tools.machine_cluster import ProcessGroup
+
+    made: list[ProcessCluster] = []
+
+    def make(*, machine: type[StateMachine] | None = None, **layout: Any) -> ProcessCluster:
+        folder = tmp_path / f"cluster-{len(made) + 1}"
+        cluster = ProcessCluster(folder, **layout) if machine is None else ProcessGroup(folder, machine, **layout)
+        made.append(cluster)
+        logs = f"logs of the processes: {cluster.folder / 'logs'}"
+        state_of(request.node).notes.append(lambda: [*cluster._local.deaths(), logs])
+        return cluster
+
+    yield make
+    for cluster in made:
+        cluster.end()
+
+
+@pytest.fixture
+def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
+    """A simulated network. An `async def` test with this fixture runs in it; in a `def` test call `world.run(main)`."""
+    with _borrowed_trio():
+        from shardkv.tools.simnet import World
+
+        item, state = request.node, state_of(request.node)
+        plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
+        made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan)
+        state.notes.append(lambda: [*made.report(), reproduce(item, shardkv_seed)])
+        yield made
+        made.close()
+
+
+def _marked_plan(item: pytest.Item) -> Plan | None:
+    from shardkv.tools.simnet.faults import Fault, Plan
+
+    marker = item.get_closest_marker("sim_world")
+    if marker is None:
+        return None
+    return Plan(tuple(Fault(*fault) for fault in marker.args[1:]), tuple(marker.kwargs.get("off", ())))
+
+
+@contextmanager
+def _borrowed_trio() -> Iterator[None]:
+    """A simulation sets the order in which Trio runs tasks, by private names. Later tests get Trio as it was."""
+    import trio
+
+    try:
+        run: Any = trio._core._run
+        before = run._ALLOW_DETERMINISTIC_SCHEDULING, run._r.getstate()
+    except AttributeError as error:
+        text = (
+            f"shardkv cannot simulate with Trio {trio.__version__} ({error}): install an older Trio or a newer shardkv"
+        )
+        raise pytest.fail.Exception(text, pytrace=False) from None
+    try:
+        yield
+    finally:
+        run._ALLOW_DETERMINISTIC_SCHEDULING = before[0]
+        run._r.setstate(before[1])
+
+
+def add_fixtures(manager: pytest.PytestPluginManager) -> None:
+    """Register those whose names are free. Of two plugins' fixtures pytest takes the later one, so ours must not be there
+    if a plugin before us has the name. Later plugins and conftest.py files override ours anyway."""
+    taken = {
+        fixture
+        for name, plugin in manager.list_name_plugin()
+        if not name.endswith("conftest.py") and plugin is not sys.modules[__package__]
+        for fixture in _fixtures_of(plugin)
+    }
+    holder = ModuleType(__name__)
+    vars(holder).update({name: globals()[name] for name in FIXTURES if name not in taken})
+    manager.register(holder, __name__)
+
+
+def _fixtures_of(plugin: object) -> Iterator[str]:
+    """The names of a plugin's fixtures. No code of the plugin runs."""
+    if isinstance(plugin, ModuleType):
+        spaces: list[Any] = [] if plugin.__name__.startswith("_pytest.") else [plugin]
+    else:
+        spaces = list(inspect.getmro(plugin if isinstance(plugin, type) else type(plugin)))
+    for name, value in (pair for space in spaces for pair in vars(space).items()):
+        for mark in ("_fixture_function_marker", "_pytestfixturefunction"):  # since pytest 8.4, and before
+            if callable(value) and (marker := inspect.getattr_static(value, mark, None)) is not None:
+                yield getattr(marker, "name", None) or name

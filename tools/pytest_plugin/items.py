@@ -1,0 +1,104 @@
+"""What the plugin knows about one test, and the command that repeats it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
+
+if TYPE_CHECKING:
+    import pytest
+
+    from shardkv.tools.simnet import World
+    from shardkv.tools.simnet.faults import Plan
+
+FIXTURES_MODULE = "shardkv.tools.pytest_plugin.fixtures"
+
+
+@dataclass
+class State:
+    """It is an attribute of the test, because pytest 6 has no stash."""
+
+    notes: list[Callable[[], list[str]]] = field(default_factory=list)
+    """Functions that give further lines for the report of the test. They are called only if it fails."""
+    world: World | None = None
+    """Its simulated network, when it has been made."""
+    plan: tuple[Plan, float] | None = None
+    """The faults and the limit with which it is to be played, instead of its own."""
+
+
+def state_of(item: pytest.Item) -> State:
+    """The state of a test that uses the plugin. The first call makes it."""
+    found: State = vars(item).setdefault("_shardkv_state", State())
+    return found
+
+
+def state_if_any(item: pytest.Item) -> State | None:
+    """None for a test that has not used the plugin."""
+    return vars(item).get("_shardkv_state")
+
+
+def is_ours(fixturedef: Any) -> bool:
+    """Whether a fixture is the plugin's, and not another one of the same name."""
+    return getattr(fixturedef.func, "__module__", None) == FIXTURES_MODULE
+
+
+def uses(item: object, name: str) -> bool:
+    """Whether a test gets our fixture of this name, also through one that overrides it and asks for it."""
+    if name not in getattr(item, "fixturenames", ()):
+        return False
+    for fixturedef in reversed(getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {}).get(name, ())):
+        if is_ours(fixturedef):
+            return True
+        if name not in fixturedef.argnames:
+            break
+    return False
+
+
+def is_simulated(item: object) -> bool:
+    """Whether a test has a seed of ours."""
+    names = ("shardkv_seed", "shardkv_sim", "world")
+    return "shardkv_seed" in getattr(item, "fixturenames", ()) and any(uses(item, name) for name in names)
+
+
+def file_of(item: Any) -> Path:
+    """The file of a test. pytest 6 has another name for it."""
+    return Path(item.path if hasattr(item, "path") else item.fspath)
+
+
+def limit_of(item: pytest.Item) -> float:
+    """How much virtual time a test may take, in seconds."""
+    if (limit := given(item.config, "--sim-limit")) is not None:
+        return float(limit)
+    marker = item.get_closest_marker("sim_limit")
+    return LIMIT_S if marker is None else float(marker.args[0])
+
+
+def reproduce(item: pytest.Item, seed: int) -> str:
+    """The command that repeats a test with its seed, from the directory in which pytest was started."""
+    config = item.config
+    path = os.path.relpath(file_of(item), config.invocation_params.dir)
+    name = str(item.nodeid).partition("::")[2]
+    words = ["pytest", f"{path}::{without_seed(name, seed)}", spelled(config, "--sim-seed"), str(seed)]
+    if (limit := given(config, "--sim-limit")) is not None:
+        words += [spelled(config, "--sim-limit"), f"{limit:g}"]
+    return shlex.join(words)
+
+
+def seed_id(seed: int) -> str:
+    """The part of a test's name that tells its seed."""
+    return f"seed={seed}"
+
+
+def without_seed(name: str, seed: int) -> str:
+    """The name that a test has when there is only one seed: then the seed is not a part of it."""
+    ours = seed_id(seed)
+    for with_it, without in ((f"[{ours}]", ""), (f"[{ours}-", "["), (f"-{ours}]", "]"), (f"-{ours}-", "-")):
+        if with_it in name:
+            return name.replace(with_it, without, 1)
+    return name

@@ -1,0 +1,238 @@
+"""The plugin's options. pytest has one list of names for all, and a name that is there twice stops it. So ours give way.
+
+They are added after the first conftest.py files are loaded, and only under names that are free. Whoever adds one of these
+names later gets it too: ours is removed first. Each option has a second name, `--shardkv-...`, for such projects.
+
+pytest has no public way to list or remove options. All private names for that are in this module, and are the same from
+pytest 6.2 to 9.2 unless a comment says otherwise.
+"""
+
+from __future__ import annotations
+
+import copy
+from argparse import SUPPRESS, ArgumentTypeError
+from collections.abc import Callable, Sequence
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import pytest
+
+LIMIT_S = 3600.0
+"""How long a simulated test may take by default, in virtual seconds."""
+GROUP = ("shardkv", "simulated tests (shardkv)")
+
+
+def seed_range(text: str) -> range:
+    """Read a range of seeds: `5` means 1 to 5, `10-12` means 10 to 12."""
+    first, dash, last = text.partition("-")
+    try:
+        found = range(int(first), int(last) + 1) if dash else range(1, int(first) + 1)
+    except ValueError:
+        raise ArgumentTypeError(
+            f"{text!r} is not a number of seeds, like 5, and not a range of seeds, like 10-19"
+        ) from None
+    if not found:
+        raise ArgumentTypeError(f"{text!r} contains no seeds")
+    return found
+
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "--sim-seed": {"type": int, "metavar": "N", "help": "run simulated tests with this seed only"},
+    "--sim-seeds": {
+        "type": seed_range,
+        "metavar": "N|A-B",
+        "default": range(1, 2),
+        "help": "run each simulated test once for each seed from 1 to N, or from A to B (default: 1)",
+    },
+    "--sim-limit": {
+        "type": float,
+        "metavar": "SECONDS",
+        "help": f"how many virtual seconds a simulated test may take (default: its marker sim_limit, or {LIMIT_S:g})",
+    },
+    "--sim-twice": {
+        "action": "store_true",
+        "default": False,
+        "help": "play each test in a simulated network a second time, in another process, and compare",
+    },
+    "--sim-events": {
+        "metavar": "FILE",
+        "help": "write what happens in a simulated network to a file: as a page if its name ends with .html, else as lines",
+    },
+    "--shrink": {
+        "action": "store_true",
+        "default": False,
+        "help": "when a test in a simulated network fails, find the smallest world in which it does, and write it as a test",
+    },
+    "--sim-executor": {
+        "metavar": "MODULE:NAME",
+        "help": "run simulated tests elsewhere: a function that returns a concurrent.futures.Executor",
+    },
+    "--sim-reports": {"metavar": "FILE", "help": "write the report of each test to a file; workers use this"},
+}
+
+
+def second_name(option: str) -> str:
+    """The name that also works where a project has an option of the first name."""
+    return f"--shardkv-{option.removeprefix('--')}"
+
+
+NAMES = {name: option for option in OPTIONS for name in (option, second_name(option))}
+"""The option that each name stands for."""
+
+
+class Options:
+    """The names that are ours in one run of pytest."""
+
+    def __init__(self, config: pytest.Config, parser: Any) -> None:
+        self._config = config
+        self._parser = parser
+        self._group = parser.getgroup(*GROUP)
+        self._add = self._group.addoption
+        self._held: dict[str, Any] = {}
+        """pytest's object for each of our names."""
+        self._kept: dict[str, Any] = {}
+        """What was given under names that were removed afterwards."""
+
+    def value(self, option: str) -> Any:
+        """What was given under one of the option's names, or its default."""
+        default = OPTIONS[option].get("default")
+        for name in (second_name(option), option):
+            if (found := self._given(name)) != default:
+                return found
+        return default
+
+    def _given(self, name: str) -> Any:
+        default = OPTIONS[NAMES[name]].get("default")
+        found = getattr(self._config.option, self._held[name].dest, default) if name in self._held else default
+        return self._kept.get(name, default) if found == default else found
+
+    def name(self, option: str) -> str:
+        """How a user of this project writes the option."""
+        return option if option in self._held else second_name(option)
+
+    def hide_values(self, args: Sequence[str]) -> None:
+        """pytest does not know our options yet when it looks for the first conftest.py files. Keep it from taking their
+        values for paths."""
+        names, _ = self._taken()
+        rest: list[str] = []
+        for arg in map(str, args):
+            is_value = rest and rest[-1] in NAMES.keys() - names and "action" not in OPTIONS[NAMES[rest[-1]]]
+            if is_value and not _may_name_tests(arg):
+                rest.pop()
+            else:
+                rest.append(arg)
+        if len(rest) < len(args):
+            parsed = self._parser.parse_known_args(rest, namespace=copy.copy(self._config.option))
+            self._config.known_args_namespace.file_or_dir = parsed.file_or_dir
+
+    def start(self) -> None:
+        """Add the options, and from now on give way to those of others."""
+        self._offer()
+        getgroup = self._parser.getgroup
+
+        @wraps(getgroup)
+        def watched_group(*args: Any, **kwargs: Any) -> Any:
+            return self._watch(getgroup(*args, **kwargs))
+
+        self._parser.getgroup = watched_group
+        for group in self._groups():
+            self._watch(group)
+
+    def _groups(self) -> list[Any]:
+        return [self._parser._anonymous, *self._parser._groups]
+
+    def _taken(self) -> tuple[set[str], set[str]]:
+        """The names of all options, and of the attributes of `config.option` in which their values are stored."""
+        options = [option for group in self._groups() for option in group.options]
+        return {name for option in options for name in option.names()}, {option.dest for option in options}
+
+    def _offer(self) -> None:
+        names, dests = self._taken()
+        for name, option in NAMES.items():
+            if name in names:
+                continue
+            attributes = {**OPTIONS[option], "dest": f"_{_dest(name)}" if _dest(name) in dests else _dest(name)}
+            if name != option and option in self._held:
+                attributes["help"] = SUPPRESS
+            self._add(name, **attributes)
+            self._held[name] = self._group.options[-1]
+
+    def _watch(self, group: Any) -> Any:
+        for method in ("addoption", "_addoption"):
+            if method not in vars(group) and hasattr(group, method):
+                setattr(group, method, self._giving_way(getattr(group, method)))
+        return group
+
+    def _giving_way(self, add: Callable[..., None]) -> Callable[..., None]:
+        @wraps(add)
+        def add_theirs(*names: str, **attributes: Any) -> None:
+            dests = {attributes.get("dest"), *map(_dest, names)}
+            in_the_way = [name for name, option in self._held.items() if name in names or option.dest in dests]
+            for name in in_the_way:
+                self._remove(name)
+            add(*names, **attributes)
+            if in_the_way:
+                self._offer()
+
+        return add_theirs
+
+    def _remove(self, name: str) -> None:
+        self._kept[name] = self._given(name)
+        option = self._held.pop(name)
+        self._group.options.remove(option)
+        vars(self._config.option).pop(option.dest, None)  # or their default would not count
+        if hasattr(self._group, "_arggroup"):  # pytest 9 has told argparse already
+            self._group._arggroup._remove_action(option._action)
+            del self._group._arggroup._option_string_actions[name]
+
+
+def _dest(name: str) -> str:
+    return name.lstrip("-").replace("-", "_")
+
+
+def _may_name_tests(arg: str) -> bool:
+    """The project may have a flag of this name: then the next word is no value."""
+    path = arg.partition("::")[0]
+    try:
+        return path.startswith("-") or path.endswith(".py") or Path(path).is_dir()
+    except OSError:
+        return False
+
+
+def add_options(parser: pytest.Parser) -> None:
+    """Prepare the options. With a parser that we do not know, add them at once and in the usual way."""
+    config: Any = getattr(getattr(parser, "_processopt", None), "__self__", None)
+    if config is None or not all(hasattr(parser, name) for name in ("_groups", "_anonymous")):
+        for name, option in NAMES.items():
+            parser.getgroup(*GROUP).addoption(name, **OPTIONS[option])
+        return
+    options = config._shardkv_options = Options(config, parser)
+    if any(name.endswith("conftest.py") for name, _ in config.pluginmanager.list_name_plugin()):
+        options.start()  # a conftest.py loads the plugin: there is no later moment
+
+
+def options_of(config: pytest.Config) -> Options | None:
+    """None if the options were added in the usual way."""
+    return getattr(config, "_shardkv_options", None)
+
+
+def given(config: pytest.Config, option: str) -> Any:
+    """The value of our option. `config.getoption` may return that of the project's."""
+    if (options := options_of(config)) is not None:
+        return options.value(option)
+    found = config.getoption(second_name(option))
+    return config.getoption(option) if found == OPTIONS[option].get("default") else found
+
+
+def spelled(config: pytest.Config, option: str) -> str:
+    """The name of our option in this project."""
+    return option if (options := options_of(config)) is None else options.name(option)
+
+
+def seeds_of(config: pytest.Config) -> range:
+    """The seeds of this run."""
+    one = given(config, "--sim-seed")
+    chosen: range = given(config, "--sim-seeds") if one is None else range(one, one + 1)
+    return chosen
