@@ -327,6 +327,17 @@ def test_a_status_fits_80_columns_and_says_what_is_wrong() -> None:
     assert list(_lines(rows[1:], group_leaders(rows[1:])))[-1] == "group 1: CANNOT SERVE, 1 of 2 peers answer"
 
 
+def test_a_status_says_the_level_and_what_is_left_of_an_upgrade() -> None:
+    def level(*levels: tuple[int, int]) -> str:
+        rows = [{**row(gid, 0, "leader"), "level": now, "level_max": most} for gid, (now, most) in enumerate(levels)]
+        return next(line for line in _lines(rows, group_leaders(rows)) if line.startswith("level"))
+
+    assert level((1, 2), (1, 1)) == "level: 1"
+    assert level((1, 2), (1, 2)) == "level: 1; all peers offer 2: see `shardkv upgrade --help`"
+    assert level((2, 2), (1, 2)).startswith("level: 2, but group 1 at 1")
+    assert level((2, 2), (2, 2)) == "level: 2"
+
+
 def test_without_a_command_the_help_is_shown() -> None:
     shown = subprocess.run([sys.executable, "-m", "shardkv.tools.cli.main"], cwd=ROOT, capture_output=True, text=True)
     assert (shown.returncode, shown.stderr) == (0, "") and "Run a cluster:" in shown.stdout

@@ -12,6 +12,8 @@ from shardkv.tools.cli.common import (
     Failure,
     dir_option,
     fail,
+    json_option,
+    put_out,
     one_line_errors,
     run,
     seeds_of,
@@ -27,7 +29,8 @@ from shardkv.tools.cli.common import (
     is_flag=True,
     help="Migrate data of the first release even if so many directories are missing or damaged that writes may be lost.",
 )
-def upgrade(connect: str | None, folder: Path, accept_loss: bool) -> None:
+@json_option
+def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool) -> None:
     """Bring a cluster of an earlier release up to date. It can be interrupted and run again.
 
     First restart the peers with the new version, one after another. Then this command raises the level of the running
@@ -40,17 +43,24 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool) -> None:
 
     \b
     Example: shardkv upgrade --dir shardkv-data
+    --json: level, changed (false if there was nothing to do).
     """
     from shardkv.first_format import needs_migration
+    from shardkv.raftlog.types import LEVEL
 
     with one_line_errors():
-        if connect is None and needs_migration(folder):
-            _migrate(folder, accept_loss)
-            return
-    _raise_level(connect, folder)
+        lines = _migrate(folder, accept_loss) if connect is None and needs_migration(folder) else None
+    level, changed = _raise_level(connect, folder) if lines is None else (LEVEL, True)
+    if as_json:
+        put_out({"level": level, "changed": changed})
+    if lines is not None:
+        click.echo("\n".join(lines), err=as_json)
+    elif not as_json:
+        click.echo(f"the cluster is at level {level} {'now' if changed else 'already'}")
 
 
-def _raise_level(connect: str | None, folder: Path) -> None:
+def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
+    """Returns the level, and whether it has risen."""
     from shardkv.raftlog.types import LEVEL
     from shardkv.tools.rolling_upgrade import NotUpgraded, raise_level, stored_level
     from shardkv.tools.settings import need_manifest
@@ -68,12 +78,11 @@ def _raise_level(connect: str | None, folder: Path) -> None:
         if level < LEVEL:
             fail(f"the level is raised while the cluster runs: {failure.message}", UNREACHABLE)
         tell("the cluster does not answer, so its files were read")
-    click.echo(f"the cluster is at level {level} {'now' if raised else 'already'}")
+    return level, raised
 
 
-def _migrate(folder: Path, accept_loss: bool) -> None:
+def _migrate(folder: Path, accept_loss: bool) -> list[str]:
     """It can take long, and happens once: so its steps are also shown where nobody looks at a terminal."""
     from shardkv.tools.migration import migrate
 
-    lines = migrate(folder, lambda step: click.echo(f"  {step}", err=True), accept_loss=accept_loss)
-    click.echo("\n".join(lines))
+    return migrate(folder, lambda step: click.echo(f"  {step}", err=True), accept_loss=accept_loss)
