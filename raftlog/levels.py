@@ -8,6 +8,7 @@ higher one.
     level  since  format of the disk  what is different
     1      0.1.0  2
     2      0.2.0  3                   sessions keep a number for the reason of a refusal (`shardkv.reasons`);
+                                      the long replies of a scope are limited (`shardkv.raftlog.sessions`);
                                       commands that move a shard name their level (`shardkv.protocol`)
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies

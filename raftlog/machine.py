@@ -104,7 +104,7 @@ class SessionRefusal(IntEnum):
     """Why an operation was refused. It had no effect now."""
 
     EXPIRED = 1
-    """The client's session was removed. Nobody knows whether the operation was applied before."""
+    """The client's session, or the reply in it, was removed. The operation may have been applied before."""
     ACKNOWLEDGED = 2
     """The client already has the reply to this operation."""
     WINDOW_FULL = 3

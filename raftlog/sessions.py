@@ -29,6 +29,9 @@ The rules:
 5. **Window.** An operation is refused if its number is not in `acked_below` .. `acked_below + WINDOW - 1`. Above
    that, the client must first get the reply to its oldest operation. Below it, the client has the reply already, so
    nobody waits for this copy.
+6. **Long replies.** From level 2 on, a scope keeps at most `LONG_BYTES_MAX` of them. Above that, the least recently used
+   sessions lose theirs, until a quarter is free. Such a session still knows the operation's number, so a repeat is refused
+   as in rule 4, and never applied again.
 
 Format (version 1, big-endian; a part of the machine's snapshots):
 
@@ -36,7 +39,7 @@ Format (version 1, big-endian; a part of the machine's snapshots):
     sessions        scope, client u64  [last tick u64, horizon at its beginning u64, acked_below u64,
                                                  then per reply: seq u64, length u32, reply]
     sessions        scope, client u64, seq u64   a reply of more than `INLINE_BYTES`; its session has only the length,
-                                                 plus 2^31
+                                                 plus 2^31. The length is 0 if the reply is gone
     session_order   scope, tick u64, client u64     empty; one per session, tick <= its last tick
 
 `session_order` finds the least recently used session. It is corrected only during an eviction: a row whose tick is
@@ -55,6 +58,7 @@ from struct import error as StructError
 from typing import NamedTuple
 
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
+from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 
@@ -71,6 +75,13 @@ WINDOW = 128
 
 INLINE_BYTES = 1024
 """Longer replies have a row of their own, so that a session never becomes large. A part of the format."""
+
+LONG_BYTES_MAX = 66 << 20
+"""The most bytes of such replies in a scope. The longest replies to all writes that one client can have open fit in. A
+part of the format."""
+
+GONE = 0
+"""In a session, the length of a long reply that is no longer kept."""
 
 CHANGED_MAX = 1024
 """How many changed sessions are kept in memory at most. To write them takes a few milliseconds."""
@@ -121,7 +132,7 @@ class Session:
         replies = self.replies
         apart = []
         while replies and replies[0][0] < acked_below:
-            if type(replies[0][1]) is int:
+            if type(replies[0][1]) is int and replies[0][1] != GONE:
                 apart.append(replies[0][0])
             del replies[0]
         if replies:
@@ -129,6 +140,10 @@ class Session:
         else:
             replies.append((op.seq, reply))
         return apart
+
+    def long_replies(self) -> list[tuple[int, int]]:
+        """The number and the length of each reply that has a row of its own."""
+        return [(seq, reply) for seq, reply in self.replies if isinstance(reply, int) and reply != GONE]
 
 
 class Replay(NamedTuple):
@@ -233,6 +248,8 @@ class Sessions:
         """The sessions that have changed, by scope and client."""
         self._known: dict[bytes, _Row] = {}
         """Decoded sessions. They can be used if their row in the table is still the same."""
+        self._long_bytes: dict[bytes, int] = {}
+        """The bytes of the long replies of some scopes. They are counted when they are first needed."""
         self._read_bytes = self._written_bytes = 0
         """Of the rows that came into `_changed`, and into `_known`."""
 
@@ -256,10 +273,13 @@ class Sessions:
             if len(reply) > INLINE_BYTES:
                 kept = len(reply)
                 _put_reply(txn, key, op.seq, reply, counted)
+                self._count_long(scope, kept)
             for seq in row.session.remember(op, kept, counted.tick):
-                _drop_reply(txn, key, seq, counted)
+                self._count_long(scope, -_drop_reply(txn, key, seq, counted))
             self._counters[scope] = counted
             self._changed[key] = row
+            if len(reply) > INLINE_BYTES and at.level > FIRST_LEVEL:
+                self._limit_long_replies(scope, counted)
             if not machine.settles_late:
                 self.settle()
             elif len(self._changed) > CHANGED_MAX or self._read_bytes > KEPT_BYTES:
@@ -268,6 +288,28 @@ class Sessions:
         if isinstance(verdict, SessionRefusal):
             return machine.refuse(verdict, counted.tick)
         return _read_reply(txn, key, op.seq) if isinstance(verdict.reply, int) else verdict.reply
+
+    def _count_long(self, scope: bytes, size_bytes: int) -> None:
+        if scope in self._long_bytes:
+            self._long_bytes[scope] += size_bytes
+
+    def _limit_long_replies(self, scope: bytes, counted: Counters) -> None:
+        """Rule 6. What it does depends only on the tables, not on whether the bytes were counted before."""
+        if self._long_bytes.get(scope, LONG_BYTES_MAX + 1) <= LONG_BYTES_MAX:
+            return
+        self._write_sessions()
+        found = sorted(_long_replies(self._txn, scope))
+        total = sum(size for *_, size in found)
+        most = LONG_BYTES_MAX if total <= LONG_BYTES_MAX else LONG_BYTES_MAX * 3 // 4
+        for _, key, seq, _ in found:
+            if total <= most:
+                break
+            row = self._changed.get(key) or self._read(key)
+            assert row is not None, f"session {key.hex()} was read a moment ago"
+            total -= _drop_reply(self._txn, key, seq, counted)
+            row.session.replies = [(number, GONE if number == seq else reply) for number, reply in row.session.replies]
+            self._changed[key] = row
+        self._long_bytes[scope] = total
 
     def _read(self, key: bytes) -> _Row | None:
         payload = self._txn.get(SESSIONS, key)
@@ -286,7 +328,7 @@ class Sessions:
         if counted.sessions >= self._sessions_max:
             self._write_sessions()
         while counted.sessions >= self._sessions_max:
-            _evict(self._txn, scope, counted)
+            self._count_long(scope, -_evict(self._txn, scope, counted))
         counted.sessions += 1
         self._txn.put(ORDER, scope + u64(counted.tick + 1) + key[-8:], b"")
         return row
@@ -335,7 +377,7 @@ def judge(found: Counters, session: Session | None, op: Operation) -> Replay | S
         horizon = session.horizon
         for seq, reply in session.replies:
             if seq == op.seq:
-                return Replay(reply)
+                return SessionRefusal.EXPIRED if reply == GONE else Replay(reply)
         acked_below = max(acked_below, session.acked_below)
     if op.as_of < horizon:
         return SessionRefusal.EXPIRED
@@ -369,13 +411,26 @@ def _read_reply(txn: ReadTxn, key: bytes, seq: int) -> bytes:
     return reply
 
 
-def _drop_reply(txn: WriteTxn, key: bytes, seq: int, counted: Counters) -> None:
-    counted.hash -= _hash(key[-8:] + u64(seq), _read_reply(txn, key, seq))
+def _drop_reply(txn: WriteTxn, key: bytes, seq: int, counted: Counters) -> int:
+    """Delete the row of a long reply. Returns its length."""
+    reply = _read_reply(txn, key, seq)
+    counted.hash -= _hash(key[-8:] + u64(seq), reply)
     txn.delete(SESSIONS, key + u64(seq))
+    return len(reply)
 
 
-def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> None:
-    """Remove the least recently used session.
+def _long_replies(txn: ReadTxn, scope: bytes) -> Iterator[tuple[int, bytes, int, int]]:
+    """Of each long reply in a scope: the last tick and the key of its session, its number, and its length. The replies
+    themselves are not read."""
+    for name, _ in txn.scan(ORDER, scope, prefix_stop(scope)):
+        key = scope + name[-_CLIENT_BYTES:]
+        session = _own(key, txn.get(SESSIONS, key) or b"")
+        for seq, size in session.long_replies():
+            yield session.last_tick, key, seq, size
+
+
+def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> int:
+    """Remove the least recently used session. Returns the bytes of its long replies.
 
     `session_order` has no row below the horizon, so the search begins there. From the start of the scope, it would
     have to skip all rows that were removed since the last flush.
@@ -393,12 +448,11 @@ def _evict(txn: WriteTxn, scope: bytes, counted: Counters) -> None:
         txn.delete(ORDER, key)
         if u64(last_tick) == key[len(scope) : len(scope) + 8]:
             txn.delete(SESSIONS, scope + client)
-            for seq in (seq for seq, reply in session.replies if isinstance(reply, int)):
-                _drop_reply(txn, scope + client, seq, counted)
+            freed = sum(_drop_reply(txn, scope + client, seq, counted) for seq, _ in session.long_replies())
             counted.sessions -= 1
             counted.horizon = max(counted.horizon, last_tick)
             counted.hash -= _hash(client, payload)
-            return
+            return freed
         txn.put(ORDER, scope + u64(last_tick) + client, b"")
 
 

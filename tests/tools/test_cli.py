@@ -308,6 +308,7 @@ def test_bytes_in_a_line(data: bytes, shown: str) -> None:
 def row(gid: int, peer: int, role: str = "", **more: object) -> dict[str, Any]:
     state = "running" if role else "dead"
     own = {"name": f"server-{gid}-{peer}", "gid": gid, "state": state, "address": "127.0.0.1:20101", **more}
+    own |= {"version": "0.2.0", "level": 2, "level_max": 2} if role else {}
     return {**own, "role": role, "term": 12, "applied": [12, 1_234_567], "health": "ok"} if role else own
 
 

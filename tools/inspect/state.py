@@ -341,7 +341,7 @@ def reply_row(body: bytes | int, fields: int = 1) -> Row:
     """A reply that a session remembers, or the length of a long one. `fields` is how many fields an OK has: those to a
     client's commands have one."""
     if isinstance(body, int):
-        return {"code": "OK", "fields": [f"{body} bytes"], "tick": None}
+        return {"code": "OK", "fields": [f"{body} bytes" if body else "no longer kept"], "tick": None}
     try:
         reply = decode_reply(worded(body), fields)
     except CodecError as error:

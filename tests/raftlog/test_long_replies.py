@@ -1,0 +1,80 @@
+"""A scope keeps a limited number of bytes of long replies. An operation whose reply is gone is not applied again."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from shardkv.raftlog import sessions
+from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
+from shardkv.raftlog.sessions import Sessions, apply_operation, counters, export_sessions, tally
+from shardkv.raftlog.types import LogId
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+
+SCOPE = b"scope"
+MIB = 1 << 20
+
+
+class Talker(StateMachine):
+    """Replies with as many bytes as the command says, and counts its commands."""
+
+    tables = sessions.TABLES
+    settles_late = True
+    applied = 0
+
+    def scope(self, txn, command):
+        return SCOPE
+
+    def apply(self, txn, command, at, tick):
+        self.applied += 1
+        return bytes(int(command))
+
+    def refuse(self, why, tick):
+        return why.name.encode()
+
+
+def at(level):
+    return AppliedAt(LogId(1, 1), 0, level)
+
+
+def kept_bytes(txn):
+    return sum(len(reply) for name, reply in export_sessions(txn, SCOPE) if len(name) == 16)
+
+
+@pytest.mark.parametrize(("level", "kept", "first"), [(1, 70, bytes(MIB)), (2, 52, b"EXPIRED")], ids=["1", "2"])
+def test_the_oldest_long_replies_go_from_level_2_on_and_their_repeats_have_no_effect(level, kept, first):
+    machine = Talker()
+    operations = [Operation(client, 1, 1, 0, b"%d" % MIB) for client in range(1, 71)]
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+        books = Sessions(machine, txn)
+        for operation in operations:
+            books.apply(operation, at(level))
+        assert [books.apply(operations[number], at(level)) for number in (0, -1)] == [first, bytes(MIB)]
+        assert machine.applied == 70
+        assert books.apply(Operation(1, 2, 2, 0, b"5"), at(level)) == bytes(5)
+        books.settle()
+        assert kept_bytes(txn) == (kept - (level == 1)) * MIB
+        assert tally(txn, SCOPE) == (70, counters(txn, SCOPE).hash)
+
+
+@pytest.mark.pure
+@settings(max_examples=60, deadline=None)
+@given(
+    st.lists(st.tuples(st.integers(1, 6), st.integers(0, 3), st.sampled_from([5, 1500, 4000])), max_size=50),
+    st.integers(0, 20),
+)
+def test_a_peer_that_has_just_started_drops_the_same_replies_as_one_that_has_counted_them_all_along(steps, upgrade):
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        MemoryEngine(MemoryDisk(Talker.tables)).write() as steady,
+        MemoryEngine(MemoryDisk(Talker.tables)).write() as restarted,
+    ):
+        patch.setattr(sessions, "LONG_BYTES_MAX", 10_000)
+        books = Sessions(Talker(), steady, sessions_max=4)
+        for seq, (client, open_ones, size) in enumerate(steps, 4):
+            operation = Operation(client, seq, seq - 3 * open_ones if seq > 9 else 0, seq, b"%d" % size)
+            now = at(1 if seq < upgrade else 2)
+            reply = apply_operation(Talker(), restarted, operation, now, sessions_max=4)
+            assert books.apply(operation, now) == reply != SessionRefusal.EXPIRED.name.encode()
+            assert now.level == 1 or size == 5 or kept_bytes(restarted) <= 10_000
+        books.settle()
+        assert list(steady.scan(sessions.SESSIONS)) == list(restarted.scan(sessions.SESSIONS))
