@@ -68,6 +68,8 @@ def __getattr__(name: str) -> Any:
     """Load the client's names when they are first used. A peer that starts does not need them."""
     from importlib import import_module
 
+    if name == "Clerk":  # of the first release, see `shardkv.tools.legacy`
+        name = "Client"
     if name not in _HOMES:
         raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
     return getattr(import_module(f"shardkv.{_HOMES[name]}"), name)

@@ -747,6 +747,19 @@ def _unopened(
     return network, make_client(network, addresses, SystemRandom(), **options)
 
 
+def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
+    """In the first release, the argument `where` had the name `addresses`."""
+
+    @wraps(call)
+    def renamed(*args: P.args, **kwargs: P.kwargs) -> T:
+        if "addresses" in kwargs and "where" not in kwargs:
+            kwargs["where"] = kwargs.pop("addresses")
+        return call(*args, **kwargs)
+
+    return renamed
+
+
+@_also_addresses
 @asynccontextmanager
 async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
     """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.

@@ -130,9 +130,13 @@ class ShardConfig:
             raise ValueError(f"group {gid!r:.60} is not a member")
         return ShardConfig(self.num + 1, (*self.shards[:shard], gid, *self.shards[shard + 1 :]), self.groups)
 
-    def keeping(self, old: ShardConfig, stay: Collection[int]) -> ShardConfig:
+    def keeping(self, old: ShardConfig, stay: Collection[int] | None = None) -> ShardConfig:
         """This configuration, except that the shards in `stay` keep their owners from `old`. If a group joins or
-        leaves in this configuration, it is a member only if it owns a shard."""
+        leaves in this configuration, it is a member only if it owns a shard. Without `stay`, the shards that have no owner
+        keep theirs, and all groups of this configuration stay members."""
+        if stay is None:
+            kept = self.keeping(old, self.shards_of(NOBODY))
+            return ShardConfig(self.num, kept.shards, {**kept.groups, **self.groups})
         pairs = enumerate(zip(self.shards, old.shards, strict=True))
         shards = tuple(had if shard in stay else gid for shard, (gid, had) in pairs)
         groups = {**old.groups, **self.groups}

@@ -112,6 +112,7 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         {"store/a.py": HEAD + "import importlib\nimportlib.import_module('shardkv.tools')\n"},
         "store/a.py:3:",
     ),
+    (imports_go_down, {"shardkv/a.py": HEAD + "from shardkv import legacy\n"}, "shardkv/a.py:2:"),
     (there_is_one_import_name, {"tools/a.py": HEAD + "import store\n"}, "tools/a.py:2:"),
     (there_is_one_import_name, {"tests/a.py": "from store import x\n"}, "tests/a.py:1:"),
     (there_is_one_import_name, {"tools/x.py": HEAD, "Makefile": "a:\n\tpython -m tools.x\n"}, "Makefile:2:"),

@@ -21,6 +21,10 @@ HOUSES = ("store", "raftlog", "shardkv", "ctrler", "tools")
 TESTING = "shardkv.testing"
 # `python -m shardkv` starts the command line, so this module is a part of tools/.
 MAIN = "shardkv.__main__"
+# The same for the module that brings back the first release's import names. It counts as a part of tools/.
+LEGACY = "shardkv.legacy"
+# Where these import names may stand in texts.
+OLD_IMPORT_NAMES = ("tools/legacy/", "tests/releases/", "docs/compatibility.md")
 # These are imported through links in shardkv/, and by no other name.
 LINKED = tuple(house for house in HOUSES if house != "shardkv")
 
@@ -93,6 +97,8 @@ class Import:
         parts = [*self.module.split("."), self.name or ""]
         if ".".join(parts[:2]) == TESTING:
             return TESTING
+        if ".".join(parts[:2]) == LEGACY:
+            return "tools"
         return parts[1] if parts[0] == "shardkv" and parts[1] in LINKED else parts[0]
 
 
@@ -116,7 +122,7 @@ class Source:
     def house(self) -> str:
         if self.module == MAIN:
             return "tools"
-        return TESTING if self.module == TESTING else self.top
+        return {TESTING: TESTING, LEGACY: "tools"}.get(self.module, self.top)
 
     @property
     def module(self) -> str:
@@ -245,7 +251,7 @@ def there_is_one_import_name(tree: Tree) -> list[str]:
     }
     for path, number, line in tree.texts():
         for name in named.findall(line):
-            if ".".join(name.split(".")[:2]) in modules:
+            if ".".join(name.split(".")[:2]) in modules and not path.startswith(OLD_IMPORT_NAMES):
                 wrong[path, number] = name
     return [f"{path}:{line}: {name} without `shardkv.`" for (path, line), name in wrong.items()]
 

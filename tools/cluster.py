@@ -37,6 +37,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.fork_server import fork_server
+from shardkv.tools.legacy.names import layout_fields, with_old_members
 from shardkv.tools.peer_calls import (
     controller_client,
     group_levels,
@@ -82,6 +83,7 @@ class WrongCall(ClusterError):
     """The command itself is wrong: for example, there is no such peer."""
 
 
+@with_old_members
 @dataclass(frozen=True)
 class Layout:
     """What a new cluster consists of: `ctrl_peers` controllers, and `groups` shard groups of `replicas` peers.
@@ -677,6 +679,7 @@ def _not_usable(why: str, report: UpReport) -> str:
     return "; ".join([f"the cluster cannot be used: {why}", *report.troubles.values()])
 
 
+@with_old_members
 class ProcessCluster:
     """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end
     with the block.
@@ -692,7 +695,7 @@ class ProcessCluster:
         self._local = LocalCluster(folder)
         self.folder = self._local.folder
         """The cluster's directory, for `--dir`."""
-        self.layout = Layout(**layout)
+        self.layout = Layout(**layout_fields(layout))
         """What the cluster was created with, for `up`."""
 
     @property

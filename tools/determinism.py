@@ -24,6 +24,7 @@ from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.legacy.names import legacy_options
 
 DAY_S = 86400
 """By how much the clock of the other process is ahead."""
@@ -92,7 +93,7 @@ def _in_another_process(machine: Callable[[], StateMachine], commands: Sequence[
         raise TypeError(f"{module}.{name} must be a class or function at the top of a module that can be imported")
     hash_seed = "78" if os.environ.get("PYTHONHASHSEED") == "77" else "77"  # another one than here
     done = subprocess.run(
-        [sys.executable, "-m", "shardkv.tools.determinism", f"{module}:{name}"],
+        [sys.executable, *legacy_options("-m"), "-m", "shardkv.tools.determinism", f"{module}:{name}"],
         input=json.dumps([command.hex() for command in commands]),
         env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONHASHSEED": hash_seed},
         capture_output=True,

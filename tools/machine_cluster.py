@@ -22,6 +22,7 @@ from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.chaos.machine_peer import create_machine_peer
 from shardkv.tools.cluster import ClusterError, Layout, LocalCluster, ProcessCluster
+from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.peer_calls import peer_statuses
 from shardkv.tools.processes import ROOT, PeerProcess, free_ports
 from shardkv.tools.settings import GroupSpec, Manifest, new_cluster_id
@@ -48,7 +49,8 @@ class RunsMachine(LocalCluster):
         if known:
             return process
         module = self.machine.__module__
-        process.program = ("-m", "shardkv.tools.chaos.machine_peer", f"{module}:{self.machine.__qualname__}")
+        peer = ("-m", "shardkv.tools.chaos.machine_peer", f"{module}:{self.machine.__qualname__}")
+        process.program = (*legacy_options("-m"), *peer)
         home = Path(inspect.getfile(self.machine)).absolute().parents[module.count(".")]
         process.environment["PYTHONPATH"] = os.pathsep.join((str(ROOT), str(home)))
         return process

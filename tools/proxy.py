@@ -40,6 +40,7 @@ from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Deframer, FrameE
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.cuts import Link
+from shardkv.tools.legacy.names import with_old_members
 
 __all__ = ["CUT", "PERFECT", "UNRELIABLE", "Conditions", "LinkCount", "Proxy", "open_proxy"]
 
@@ -261,6 +262,7 @@ async def open_proxy(addresses: Mapping[str, str], rng: Random | None = None) ->
         nursery.cancel_scope.cancel()
 
 
+@with_old_members
 class Proxy:
     """The network. Made by `open_proxy`. See the module."""
 

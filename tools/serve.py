@@ -237,10 +237,11 @@ def _serve(
 def _arm(failpoints: str) -> str:
     """Set the failpoints. Returns what is wrong, or ""."""
     from shardkv.store.failpoints import BadFailpoint, arm
+    from shardkv.tools.legacy.names import failpoint_setting
 
     try:
         for one in filter(None, failpoints.split(",")):
-            arm(one)
+            arm(failpoint_setting(one))
     except BadFailpoint as error:
         return str(error)
     return ""

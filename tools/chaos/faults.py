@@ -32,6 +32,7 @@ from shardkv.tools.chaos.cluster import STORAGE, disarm, has_own_clock, own, set
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
 from shardkv.tools.cuts import CUTS, Cut, Hosts, Link, between, describe
 from shardkv.tools.inspect import reader
+from shardkv.tools.legacy import names as old_names
 from shardkv.tools.peer_calls import controller_client
 from shardkv.tools.processes import ProcessError
 from shardkv.tools.proxy import CUT, PERFECT, Conditions
@@ -101,7 +102,7 @@ def chosen_faults(text: str | None) -> list[Fault]:
         return every
     found: list[Fault] = []
     for word in (word.strip() for word in text.split(",")):
-        matching = [fault for fault in every if word in (fault.name, fault.kind.value)]
+        matching = [fault for fault in every if old_names.FAULTS.get(word, word) in (fault.name, fault.kind.value)]
         if not matching:
             names = ", ".join([*(kind.value for kind in Kind), *(fault.name for fault in every)])
             raise UnknownFault(f"there is no fault {word!r}: there are {names}")

@@ -17,6 +17,7 @@ from shardkv.kv_machine import ShardStatus, VersionedMachine
 from shardkv.protocol import Code, error
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
 from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.serve import main as serve_main
 from shardkv.tools.settings import PeerSettings
 
@@ -31,7 +32,7 @@ class HostedMachine(VersionedMachine):
     """Puts somebody's state machine in the place of ours. It has commands, but no reads, versions or shards."""
 
     def __init__(self, machine: StateMachine) -> None:
-        self.machine = machine
+        self.machine = machine = adapted(machine)
         self.tables = machine.tables
         self.settles_late = machine.settles_late
 

@@ -132,7 +132,7 @@ class VersionedModel(Model):
 
     def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """See `Model`."""
-        return _VersionedSearch(self, key, ops, steps_max)
+        return VersionedSearch(self, key, ops, steps_max)
 
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`."""
@@ -235,7 +235,7 @@ class _Wanted:
         return higher or (self.gone if op.op == "delete" else state.value is None)
 
 
-class _VersionedSearch(Search):
+class VersionedSearch(Search):
     """Knows that versions count the writes."""
 
     def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int) -> None:

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, named_object, put_out
+from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, named_object, put_out, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.checker.history import Op
-    from shardkv.tools.checker.search import Model
+    from shardkv.tools.checker.search import Model, Verdict
 
 UNKNOWN = 4
 
@@ -33,6 +33,9 @@ UNKNOWN = 4
 @click.option("--initial", metavar="JSON", help="The state at the beginning.")
 @click.option("--isolation", metavar="LEVEL", help="With --model append: what the transactions should be.")
 @click.option("--by-key", is_flag=True, help="Of Jepsen: each value is [KEY, VALUE].")
+@click.option(
+    "--strict", is_flag=True, help="Do not pass a history in which keys begin at version 1 again after a delete."
+)
 @click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the operations as an HTML page.")
 @click.option(
     "--steps",
@@ -48,6 +51,7 @@ def check(
     initial: str | None,
     isolation: str | None,
     by_key: bool,
+    strict: bool,
     html: Path | None,
     steps: int,
     as_json: bool,
@@ -73,6 +77,8 @@ def check(
         verdict = model._judge(ops, steps_max=steps)
     except (ValueError, TypeError) as error:
         fail(f"{history}: model {name}: {error}", USAGE)
+    if verdict.verdict != "ok" and name == "versioned" and not strict:
+        verdict = _by_old_rule(ops, model, verdict, steps)
     seconds = time.monotonic() - began
     if html is not None:
         html.write_text(picture(ops, verdict, str(history)), encoding="utf-8")
@@ -100,6 +106,20 @@ def check(
         if verdict.failed and html is None:
             click.echo("to see the operations: --html why.html")
     sys.exit({"ok": 0, "illegal": NEGATIVE}.get(verdict.verdict, UNKNOWN))
+
+
+def _by_old_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
+    """The verdict by the first release's rule for versions if that is "ok", and otherwise today's."""
+    from shardkv.tools.legacy.versions import judge_by_old_rule
+
+    old = judge_by_old_rule(ops, model, today, steps)
+    rule = "the first release's rule, in which a key begins at version 1 again after a delete"
+    if old.verdict == "ok":
+        warn(f"warning: this history passes by {rule}. By today's rule it is {today.verdict}: see --strict")
+        return old
+    if (today.verdict, old.verdict) == ("illegal", "unknown"):
+        warn(f"with more --steps, this history might pass by {rule}")
+    return today
 
 
 def _read(history: Path, model: Model, by_key: bool) -> list[Op]:

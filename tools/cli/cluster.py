@@ -27,6 +27,8 @@ from shardkv.tools.cli.common import (
     tell,
     told_to_end,
 )
+from shardkv.tools.legacy.commands import RenamedOption
+from shardkv.tools.legacy.names import with_old_keys
 
 WARN_DAYS = 30
 """So long before a certificate expires, `status` says so."""
@@ -53,6 +55,7 @@ def _do(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
 @click.option("--lease-reads", is_flag=True, help="Leaders of a new cluster answer gets under their lease.")
 @click.option(
     "--keep-exports",
+    cls=RenamedOption,
     default=0,
     type=click.IntRange(0),
     metavar="N",
@@ -220,6 +223,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     else:
         cluster, token, seeds = seeds_of(folder, connect)
         rows = run(lambda: cluster_status(cluster, token, seeds))
+    rows = [with_old_keys("status", row) for row in rows]
     leaders = group_leaders(rows)
     for line in map(json.dumps, rows) if as_json else _lines(rows, leaders):
         click.echo(line)

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import dir_option, json_option, put_out, put_table, run
+from shardkv.tools.legacy.names import failpoint_setting
 
 
 @click.command()
@@ -33,7 +34,7 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
     async def work() -> list[list[Any]]:
         cluster = LocalCluster(folder)
         async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
-            return await ask(rpc, cluster.address(peer), specs)
+            return await ask(rpc, cluster.address(peer), [failpoint_setting(spec) for spec in specs])
 
     rows = run(work)
     if as_json:

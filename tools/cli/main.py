@@ -7,7 +7,8 @@ import sys
 
 import click
 
-from shardkv.tools.cli.common import INTERRUPTED, UNREACHABLE, USAGE, Commands, warn
+from shardkv.tools.cli.common import INTERRUPTED, UNREACHABLE, USAGE, warn
+from shardkv.tools.legacy.commands import WithOldCommands
 
 SECTIONS = {
     "Run a cluster": {
@@ -56,7 +57,7 @@ def _show_version(context: click.Context, option: click.Parameter, wanted: bool)
 
 
 @click.group(
-    cls=Commands,
+    cls=WithOldCommands,
     package="shardkv.tools.cli",
     sections=SECTIONS,
     context_settings={"help_option_names": ["-h", "--help"]},

@@ -24,6 +24,7 @@ from shardkv.tools.inspect.timeline import (
     read_traces,
 )
 from shardkv.tools.inspect.words import Row, clock, ranges, span
+from shardkv.tools.legacy.names import with_old_keys
 
 # --- diff ------------------------------------------------------------------------------------------------------------
 
@@ -52,11 +53,11 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     copies, worst = _logs(directories, gid)
     done = compare(
         copies,
-        lambda found: show([asdict(found)], as_json, lambda _: _range_line(found)),
+        lambda found: show([with_old_keys("diff", asdict(found))], as_json, lambda _: _range_line(found)),
         merged.append if merge else None,
     )
     show([{**asdict(one), "merge": True} for one in merged], as_json, _merged_line)
-    show([asdict(done)], as_json, lambda _: "\n".join(_summary(done, copies)))
+    show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, copies)))
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
 
 
@@ -254,7 +255,7 @@ def timeline(directories: Sequence[Path], html_file: Path | None, as_json: bool)
             fail(f"{html_file} cannot be written: {error.strerror}", USAGE)
         click.echo(f"{html_file}: {len(traces)} peers, {len(found)} events", err=as_json)
     if as_json or html_file is None:
-        show((event.as_json() for event in found), as_json, _event_line)
+        show((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
     sys.exit(worst)
 
 

@@ -19,6 +19,7 @@ from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, json_option, put_out
 from shardkv.tools.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, places
 from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each, verify_places
 from shardkv.tools.inspect.words import Row
+from shardkv.tools.legacy.commands import FIRST, log_options
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 """The kinds of entries, and of the commands in them."""
@@ -144,8 +145,9 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 @click.command()
 @DIRECTORY
 @click.option("--from", "first", default=0, type=click.IntRange(0), help="From this index on.")
+@FIRST
 @click.option("--to", "last", type=click.IntRange(0), help="Up to this index.")
-@click.option("--last", "--tail", "tail", type=click.IntRange(1), metavar="N", help="Only the last N entries.")
+@click.option("--last", "--tail", "tail", type=click.IntRange(0), metavar="N", help="Only the last N entries.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
 @click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with a command of this kind.")
 @click.option("--term", type=click.IntRange(0), help="Only of this term.")
@@ -184,7 +186,7 @@ def log(
         raise click.UsageError("--redact does not go with --hex, --raw and --format diag")
     if rest["machine"] is not None and (is_address(directory) or ":" not in rest["machine"]):
         raise click.UsageError("--machine is MODULE:CLASS, and needs the peer's directory")
-    wanted = {"key": None if key is None else key_hex(key, in_hex), "in_hex": in_hex, **rest}
+    wanted = {"key": None if key is None else key_hex(key, in_hex), "in_hex": in_hex, **log_options(rest)}
     wanted["salt"] = os.urandom(16).hex() if redact else None
     form = "jsonl" if as_json and form == "table" else form
     counts: Counter[str] = Counter()

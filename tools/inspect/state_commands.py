@@ -14,6 +14,8 @@ from shardkv.tools.cli.common import NEGATIVE, json_option
 from shardkv.tools.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.inspect.reader import ask
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock
+from shardkv.tools.legacy.commands import RenamedOption
+from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
 """The most characters of a value in a line of several values."""
@@ -28,6 +30,7 @@ THROUGH_LOG = click.option(
 )
 EXPORT = click.option(
     "--export",
+    cls=RenamedOption,
     type=click.Path(path_type=Path),
     metavar="FILE",
     help="Start from the state in this export (`inspect export`) of a peer of the group.",
@@ -209,7 +212,7 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     known) code fields tick version_after told_by (replay session); last present: as of `get`.
     """
     options = {"key": key_hex(key, in_hex), "export": _path(export), "shards": shards, "in_hex": in_hex}
-    show(ask("history", directory, **options), as_json, _history_line)
+    show((with_old_keys("history", row) for row in ask("history", directory, **options)), as_json, _history_line)
 
 
 def _path(path: Path | None) -> str | None:
@@ -287,7 +290,7 @@ def replay(
     options["key"] = None if key is None else key_hex(key, in_hex)
     options["prefix"] = key_hex(prefix, in_hex) if scanned else None
     summary, *rows = ask("replay", directory, export=_path(export), in_hex=in_hex, **options)
-    show([summary, *rows], as_json, lambda row: _replay_text(row, in_hex))
+    show([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
     sys.exit(NEGATIVE if summary["findings"] else 0)
 
 

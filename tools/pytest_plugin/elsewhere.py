@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.pytest_plugin.items import is_simulated
 from shardkv.tools.pytest_plugin.options import given, second_name, seeds_of
 
@@ -69,12 +70,12 @@ def _executor(name: str) -> Executor:
 
 
 def _options(config: pytest.Config) -> list[str]:
-    """The same seeds and limits as here."""
+    """The same seeds, limits and import names as here."""
     seeds = seeds_of(config)
     found = [f"{second_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
     if (limit := given(config, "--sim-limit")) is not None:
         found += [f"{second_name('--sim-limit')}={limit:g}"]
-    return found
+    return [*found, *legacy_options("-p")]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def reproduce(item: pytest.Item, seed: int) -> str:
     words = ["pytest", f"{path}::{without_seed(name, seed)}", spelled(config, "--sim-seed"), str(seed)]
     if (limit := given(config, "--sim-limit")) is not None:
         words += [spelled(config, "--sim-limit"), f"{limit:g}"]
-    return shlex.join(words)
+    return shlex.join([*words, *legacy_options("-p")])
 
 
 def seed_id(seed: int) -> str:

@@ -16,6 +16,7 @@ from shardkv.errors import Maybe, Unavailable
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
 from shardkv.raftlog.net.base import CallFailed, Request
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.types import LogId
 
 if TYPE_CHECKING:
     from shardkv.tools.sim.group import SimGroup
@@ -39,8 +40,8 @@ def _reply(request: Request, outcome: OperationOutcome) -> None:
 
 def _packed(outcome: OperationOutcome) -> list[Any]:
     match outcome:
-        case Applied(reply):
-            return ["applied", reply]
+        case Applied(reply, at):
+            return ["applied", reply, *at]
         case NotLeader(leader):
             return ["not leader", leader]
         case NotTaken(why):
@@ -95,22 +96,31 @@ class GroupClient:
         return await self._send(plain(command))
 
     async def _send(self, operation: Operation) -> bytes:
+        asked = self._group._addresses[self._next_peer % len(self._group._addresses)]
+        match await self._outcome(operation):
+            case Applied(reply):
+                return reply
+            case NotLeader():
+                raise Unavailable(f"{asked} does not lead")
+            case NotTaken(why):
+                raise Unavailable(why)
+            case Unknown(why):
+                raise Maybe(why)
+
+    async def _outcome(self, operation: Operation) -> OperationOutcome:
         names = self._group._addresses
         peer = self._next_peer % len(names)
         self._next_peer = peer + 1  # unless this one answers
         try:
-            word, value = await self._rpc.call(
+            word, value, *at = await self._rpc.call(
                 names[peer], SUBMIT, list(operation), gid=self._group._gid, timeout_s=ANSWER_S
             )
         except CallFailed as error:
-            raise (Maybe if error.sent else Unavailable)(str(error)) from error
+            return (Unknown if error.sent else NotTaken)(str(error))
         if word == "not leader":
             self._next_peer = peer + 1 if value in (None, peer) else value
-            raise Unavailable(f"{names[peer]} does not lead")
+            return NotLeader(value)
         if word == "unknown":
-            raise Maybe(value)
+            return Unknown(value)
         self._next_peer = peer
-        if word == "not taken":
-            raise Unavailable(value)
-        reply: bytes = value
-        return reply
+        return NotTaken(value) if word == "not taken" else Applied(value, LogId(*at))

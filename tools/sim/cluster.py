@@ -33,6 +33,7 @@ from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL
 from shardkv.router import Router, Routing
 from shardkv.server import Gate, GroupServer
+from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.group import SimGroup, SimPeer, needs_of, server_name
 from shardkv.tools.sim.world import SimWorld
@@ -86,6 +87,7 @@ class SimKvServer:
         return 0
 
 
+@with_old_members
 class SimCluster:
     """A cluster. `start_group` starts a group, which has no shards until a controller gives it some."""
 

@@ -6,7 +6,7 @@ needs the bookkeeping of that command.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -66,6 +66,11 @@ async def _cut(cut: Cut, group: SimGroup, peer: int, rng: Random) -> AsyncIterat
         yield describe(links)
 
 
+def cut_fault(cut: Cut) -> Fault:
+    """The fault that cuts the network like this."""
+    return partial(_cut, cut)
+
+
 @asynccontextmanager
 async def _disk(
     group: SimGroup, peer: int, rng: Random, *, stall: float = 0.0, error: float = 0.0
@@ -117,7 +122,7 @@ FAULTS: dict[str, Fault] = {
     "disk-errors": partial(_disk, error=0.3),
     "disk-lost": _lose_disk,
     "snapshot": _snapshot,
-    **{name: partial(_cut, cut) for name, cut in CUTS.items()},
+    **{name: cut_fault(cut) for name, cut in CUTS.items()},
 }
 """All kinds, by name. `docs/testing-your-own.md` says what each of them does."""
 
@@ -137,7 +142,19 @@ async def inject_faults(
     cancelled, some peers may still be down: `settle` starts them.
     """
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
-    world = groups[0]._world
+    await inject(groups, seconds, FAULTS, kinds, every_s, lasts_s)
+
+
+async def inject(
+    groups: Sequence[SimGroup],
+    seconds: float,
+    faults: Mapping[str, Fault],
+    kinds: Sequence[str],
+    every_s: float,
+    lasts_s: float,
+) -> dict[str, int]:
+    """`inject_faults` with any table of faults. Returns how many there were of each kind."""
+    world, done = groups[0]._world, dict.fromkeys(kinds, 0)
     rng = world.rng("faults", *(group._gid for group in groups), world.now())
     until = world.now() + seconds
     while (begin := world.now() + rng.expovariate(1 / every_s)) < until:
@@ -147,7 +164,9 @@ async def inject_faults(
         leaders = group.leaders()
         peer = leaders[0] if leaders and rng.random() < 0.5 else rng.choice(list(group.names))
         end = min(begin + rng.expovariate(1 / lasts_s), until)
-        async with FAULTS[kind](group, peer, rng) as whom:
+        async with faults[kind](group, peer, rng) as whom:
             world.note(f"{kind}: {whom or 'nobody'}, for {end - begin:.3f} s")
             await trio.sleep_until(end)
+        done[kind] += 1
     await trio.sleep_until(until)
+    return done

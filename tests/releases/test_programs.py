@@ -1,0 +1,144 @@
+"""The examples in the docs of each release pass unchanged. The archives `programs-COMMIT.tar.xz` have them. They are made
+with `git archive COMMIT docs/examples | xz`, and that of b7a370e also has README.md and two pages."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import tarfile
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from shardkv.tools.processes import ROOT, child_environment, is_locked
+
+FIRST, SECOND = "b7a370e", "68f5d17"
+PYTEST = "-m pytest -q -p no:cacheprovider -p no:hypothesispytest --basetemp data"
+SIMULATED = f"{PYTEST} -p no:trio -p shardkv.legacy"
+
+
+@cache
+def files(release: str) -> dict[str, str]:
+    with tarfile.open(Path(__file__).with_name(f"programs-{release}.tar.xz")) as archive:
+        return {one.name: archive.extractfile(one).read().decode() for one in archive if one.isfile()}
+
+
+def blocks(page: str, kind: str) -> list[str]:
+    """The blocks of code on a page of the first release."""
+    return re.findall(rf"^```{kind}\n(.*?)^```$", files(FIRST)[page], re.DOTALL | re.MULTILINE)
+
+
+def example(release: str, name: str) -> dict[str, str]:
+    return {Path(path).name: text for path, text in files(release).items() if f"/examples/{name}/" in path}
+
+
+def write(folder: Path, texts: dict[str, str]) -> None:
+    for name, text in texts.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text, encoding="utf-8")
+
+
+def python(words: str | list[str], folder: Path, code: int = 0, **more: str) -> str:
+    """Run Python with these words, and return what it prints."""
+    env = {name: value for name, value in child_environment().items() if not name.startswith("PYTEST_")}
+    command = [sys.executable, *(shlex.split(words) if isinstance(words, str) else words)]
+    done = subprocess.run(command, cwd=folder, env=env | more, text=True, capture_output=True, timeout=200)
+    assert done.returncode == code, done.stdout + done.stderr
+    assert not [file for file in folder.rglob("run/*.pid") if is_locked(file)]
+    return done.stdout + done.stderr
+
+
+# --- b7a370e -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def counter(tmp_path: Path) -> Path:
+    """The counter example, and the tests of its page as `test_page_0.py` and on."""
+    page = [block for block in blocks("docs/testing-your-own.md", "python") if "def test_" in block]
+    write(tmp_path, example(FIRST, "counter") | {f"test_page_{number}.py": text for number, text in enumerate(page)})
+    return tmp_path
+
+
+def test_the_simulated_tests_of_the_first_release(counter: Path) -> None:
+    said = python(f"{SIMULATED} -W error test_counter.py test_page_0.py test_page_1.py", counter)
+    assert "6 passed in" in said
+
+
+@pytest.mark.long
+@pytest.mark.system
+def test_its_planted_bug_is_found_and_the_line_of_the_report_repeats_it(counter: Path) -> None:
+    (plant,) = [line for line in "".join(blocks("docs/testing-your-own.md", "sh")).splitlines() if line[:4] == "sed "]
+    subprocess.run(shlex.split(plant), cwd=counter, check=True)
+    report = re.compile(r"^(seed \d+: .* trace \w+)\npytest (.*)$", re.MULTILINE)
+    trace, line = report.findall(python(f"{SIMULATED} test_counter.py -k exactly_once --sim-seeds 3", counter, 1))[0]
+    assert report.findall(python(f"{PYTEST} -p no:trio {line}", counter, 1)) == [(trace, line)]
+
+
+@pytest.mark.long
+@pytest.mark.system
+def test_its_tests_run_in_an_executor(counter: Path) -> None:
+    executor = "--sim-executor concurrent.futures:ThreadPoolExecutor"
+    assert "1 passed in" in python(f"{SIMULATED} {executor} test_page_0.py", counter)
+
+
+@pytest.mark.process
+@pytest.mark.system
+def test_its_tests_with_real_processes_need_no_old_import_names(counter: Path) -> None:
+    assert "4 passed in" in python(f"{PYTEST} test_processes.py test_page_2.py", counter)
+
+
+@pytest.mark.process
+@pytest.mark.system
+def test_its_chaos_program(counter: Path) -> None:
+    """The peers import the counter in processes of their own."""
+    said = python("-m shardkv.legacy chaos.py 1", counter)
+    assert re.search(r"^passed: \d+ increments; the states of 3 peers compared", said, re.MULTILINE)
+    assert "shardkv chaos" in (counter / "chaos-report/report.html").read_text()
+
+
+@pytest.mark.process
+@pytest.mark.system
+def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
+    (program,) = blocks("README.md", "python")
+    with shardkv_cluster(ctrl_peers=1, groups=1, replicas=1) as cluster:
+        program = re.sub(r'\["127.*?\]', repr(cluster.controllers), program)
+        elsewhere = tmp_path / "program"
+        elsewhere.mkdir()
+        assert python(["-c", program], elsewhere, SHARDKV_TOKEN=os.environ["SHARDKV_TOKEN"]) == "b'a' b'1' 1\n"
+
+
+# --- 68f5d17 -----------------------------------------------------------------------------------------------------------
+
+PROJECTS = ("bank", "client", "counter", "invoices")
+
+
+def changed(release: str) -> list[str]:
+    """The examples of a release that are not the same in today's docs."""
+    return [
+        path
+        for path, text in files(release).items()
+        if not (ROOT / path).exists() or (ROOT / path).read_text(encoding="utf-8") != text
+    ]
+
+
+def marks(name: str) -> list[pytest.MarkDecorator]:
+    """CI runs today's examples. So it needs the old copy of one only when that differs."""
+    return [] if any(f"/{name}/" in path for path in changed(SECOND)) else [pytest.mark.long]
+
+
+@pytest.mark.process
+@pytest.mark.system
+@pytest.mark.parametrize("name", [pytest.param(name, marks=marks(name)) for name in PROJECTS])
+def test_the_example_projects_of_the_second_release(name: str, tmp_path: Path) -> None:
+    write(tmp_path, example(SECOND, name))
+    assert " passed" in python(PYTEST, tmp_path)
+
+
+def test_its_other_examples_are_still_those_of_the_docs() -> None:
+    """Then the tests of the docs run them. Before you change such an example, give its old copy a test here."""
+    scripts = ("chaos.py", "count_runs.py", "notes.py")
+    assert [path for path in changed(SECOND) if path.split("/")[2] not in PROJECTS or path.endswith(scripts)] == []

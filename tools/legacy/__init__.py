@@ -1,0 +1,14 @@
+"""What keeps the programs of the first release, b7a370e, working. `docs/compatibility.md` says what cannot be kept.
+
+Nothing here warns, and no help or tutorial shows it. New code uses none of it.
+
+    names      old names of members, arguments, faults, failpoints and JSON keys
+    commands   old options and commands
+    versions   the old rule for versions, for `shardkv check`
+    machine    state machines with `apply(txn, command, at)` and `stamp`
+    imports    the top-level names `tools`, `store`, `raftlog` and `ctrler`; `shardkv.legacy` turns them on
+    sim, chaos what the old modules had, and today's modules do not
+
+The client may not import `tools`, so it has three old forms itself: `shardkv.Clerk`, `connect(addresses=...)`, and
+`ShardConfig.keeping` without `stay`.
+"""

@@ -1,0 +1,54 @@
+"""What old programs used for real processes: plans of chaos, layouts, and clients of their own state machine."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from shardkv.client import find_token
+from shardkv.raftlog.net import tcp_client
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.tools import cluster
+from shardkv.tools.chaos.load import LoadClient
+from shardkv.tools.chaos.run import ChaosPlan
+from shardkv.tools.chaos.system import System
+from shardkv.tools.legacy.names import layout_fields
+from shardkv.tools.machine_cluster import CommandClient
+
+
+@dataclass(frozen=True)
+class Plan(ChaosPlan):
+    """A `ChaosPlan` whose old fields have their old positions."""
+
+    bulk_bytes_s: float = field(default=0.0, kw_only=True)
+    system: type[System] | None = field(default=None, kw_only=True)
+
+
+class Layout(cluster.Layout):
+    """A `Layout` that also takes `retain_bases`."""
+
+    def __init__(self, *values: Any, **fields: Any) -> None:
+        super().__init__(*values, **layout_fields(fields))
+
+
+class TcpRpcClient(tcp_client.TcpRpcClient):
+    """Finds its token as `shardkv.connect` does."""
+
+    def __init__(self, cluster_id: bytes = b"", routes: Mapping[str, str] | None = None) -> None:
+        super().__init__(cluster_id, routes, find_token())
+
+
+class MachineClient(CommandClient):
+    """Unlike today's, it does not count its commands: an old workload tells the meter itself."""
+
+    def __init__(self, rpc: RpcClient, client: LoadClient) -> None:
+        super().__init__(rpc, client.addresses, client.rng)
+
+
+@asynccontextmanager
+async def connect_machine(client: LoadClient) -> AsyncIterator[MachineClient]:
+    """`LoadClient.connect_machine`."""
+    async with TcpRpcClient(routes=client.routes) as rpc:
+        yield MachineClient(rpc, client)

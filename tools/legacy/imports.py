@@ -1,0 +1,106 @@
+"""The top-level names `tools`, `store`, `raftlog` and `ctrler`, for a process that has imported `shardkv.legacy`.
+
+An old module is a new module object with the members of today's, and with its old names. So no code is loaded twice, and
+today's modules do not change. If the project has a package or module of such a name itself, that one is imported.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from pathlib import Path
+from pkgutil import resolve_name
+from types import ModuleType
+
+TOP = ("tools", "store", "raftlog", "ctrler")
+
+MOVED = {
+    "ctrler.clerk": "ctrler.api",
+    "raftlog.net.tcp": "raftlog.net.tcp_client",
+    "tools.layout": "tools.cluster",
+    "tools.proxy.local": "tools.proxy",
+    "tools.pytest_plugin.processes": "tools.cluster",
+    "tools.pytest_plugin.sim": "tools.legacy.sim",
+}
+"""Old modules, and where they are in `shardkv` today. All others have the same name there."""
+
+NAMES = {
+    "ctrler.clerk": {"ControllerClerk": "ctrler.api:ControllerClient"},
+    "raftlog.machine": {
+        "Outcome": "raftlog.machine:OperationOutcome",
+        "Refusal": "raftlog.machine:SessionRefusal",
+        "StateMachine": "tools.legacy.machine:StateMachine",
+    },
+    "raftlog.net.tcp": {
+        "Address": "raftlog.net.address:Address",
+        "TcpRpcClient": "tools.legacy.chaos:TcpRpcClient",
+        "parse_address": "raftlog.net.address:parse_address",
+    },
+    "tools.chaos.load": {"Client": "tools.chaos.load:LoadClient"},
+    "tools.chaos.machine": {
+        "MachineClient": "tools.legacy.chaos:MachineClient",
+        "connect_machine": "tools.legacy.chaos:connect_machine",
+    },
+    "tools.chaos.run": {
+        "Outcome": "tools.chaos.run:ChaosOutcome",
+        "Plan": "tools.legacy.chaos:Plan",
+        "run": "tools.chaos.run:run_chaos",
+    },
+    "tools.layout": {"Layout": "tools.legacy.chaos:Layout"},
+    "tools.proxy": {"WayCount": "tools.proxy:LinkCount"},
+    "tools.sim.world": {"World": "tools.sim.world:SimWorld"},
+}
+"""By old module: its names that today's module lacks or uses for something else, and where they are in `shardkv`."""
+
+
+def todays_name(old: str) -> str:
+    """The module that has the members of an old one."""
+    return f"shardkv.{MOVED.get(old, old)}"
+
+
+class OldImports(MetaPathFinder, Loader):
+    """Finds and loads the old modules. It must come first in `sys.meta_path`: in a checkout Python would find our own
+    folders, and load their code a second time."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """See `MetaPathFinder`."""
+        top, dot, _ = fullname.partition(".")
+        if top not in TOP or (dot and getattr(sys.modules.get(top), "__loader__", None) is not self):
+            return None
+        others = (other.find_spec(fullname, path) for other in sys.meta_path if other is not self)
+        own = next(filter(None, others), None)
+        try:
+            ours = find_spec(todays_name(fullname))
+        except ModuleNotFoundError:
+            ours = None
+        if ours is None or (own is not None and own.origin is not None and not _same_file(own, ours)):
+            return None
+        spec = ModuleSpec(fullname, self, is_package=True)
+        if own is not None and own.origin is None:  # a folder without __init__.py: its modules stay importable
+            spec.submodule_search_locations = list(own.submodule_search_locations or ())
+        return spec
+
+    def exec_module(self, module: ModuleType) -> None:
+        """See `Loader`."""
+        today = import_module(todays_name(module.__name__))
+        for name, value in vars(today).items():
+            if not name.startswith("__") and not (hasattr(today, "__path__") and isinstance(value, ModuleType)):
+                setattr(module, name, value)
+        for name, place in NAMES.get(module.__name__, {}).items():
+            setattr(module, name, resolve_name(f"shardkv.{place}"))
+
+
+def _same_file(one: ModuleSpec, other: ModuleSpec) -> bool:
+    return Path(one.origin or "").resolve() == Path(other.origin or "").resolve()
+
+
+def install() -> None:
+    """Make the old names importable in this process."""
+    if not any(isinstance(finder, OldImports) for finder in sys.meta_path):
+        sys.meta_path.insert(0, OldImports())

@@ -1,0 +1,76 @@
+"""State machines that were written for the first release."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any, Protocol
+
+from shardkv.raftlog import machine as today
+from shardkv.raftlog.machine import AppliedAt, SessionRefusal
+from shardkv.raftlog.types import LogId
+from shardkv.store.engine import ReadTxn, WriteTxn
+
+
+class StateMachine(Protocol):
+    """The old contract. Only `apply` and `stamp` differ from today's."""
+
+    tables: tuple[str, ...]
+
+    def apply(self, txn: WriteTxn, command: bytes, at: LogId) -> bytes:
+        """Apply a command, and return the encoded reply."""
+        ...
+
+    def stamp(self, reply: bytes, tick: int) -> bytes:
+        """Add the tick to a reply of `apply`. Called only for commands with a session."""
+        ...
+
+    def scope(self, txn: ReadTxn, command: bytes) -> bytes | None: ...
+
+    def grows(self, command: bytes) -> bool: ...
+
+    def refuse(self, why: SessionRefusal, tick: int) -> bytes: ...
+
+    def background(self, txn: WriteTxn, budget: int) -> bool: ...
+
+    def state_hash(self, txn: ReadTxn) -> bytes: ...
+
+
+def adapted(machine: Any) -> today.StateMachine:
+    """A state machine of either contract, with today's."""
+    found: today.StateMachine = machine
+    try:
+        inspect.signature(machine.apply).bind("txn", "command", "at", "tick")
+    except TypeError:
+        return _Adapter(machine)
+    return found
+
+
+class _Adapter(today.StateMachine):
+    """Calls only what the old contract had: the machine may use a name like `weight` for something else."""
+
+    def __init__(self, old: StateMachine) -> None:
+        self._old = old
+        self.tables = old.tables
+
+    def __getattr__(self, name: str) -> Any:
+        """Tests reach their own members through `group.peers[0].machine`."""
+        return getattr(object.__getattribute__(self, "_old"), name)
+
+    def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
+        reply = self._old.apply(txn, command, at.position)
+        return reply if tick is None else self._old.stamp(reply, tick)
+
+    def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
+        return self._old.scope(txn, command)
+
+    def grows(self, command: bytes) -> bool:
+        return self._old.grows(command)
+
+    def refuse(self, why: SessionRefusal, tick: int) -> bytes:
+        return self._old.refuse(why, tick)
+
+    def background(self, txn: WriteTxn, budget: int) -> bool:
+        return self._old.background(txn, budget)
+
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        return self._old.state_hash(txn)

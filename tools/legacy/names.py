@@ -1,0 +1,127 @@
+"""Old names that work without `shardkv.legacy`. Peers and commands import this module, so it must stay cheap."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from operator import attrgetter
+from typing import Any, TypeVar
+
+C = TypeVar("C", bound=type)
+Row = dict[str, Any]
+
+# --- members and arguments -------------------------------------------------------------------------------------------
+
+
+def _set_between(proxy: Any, some: Iterable[str], others: Iterable[str], conditions: Any) -> None:
+    from shardkv.tools.cuts import between
+
+    proxy.set_all(sorted(between(some, others)), conditions)
+
+
+def _split(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
+    from shardkv.tools.proxy import CUT
+
+    parts = [set(side) for side in sides]
+    for number, side in enumerate(parts):
+        for other in parts[number + 1 :]:
+            _set_between(proxy, side - other, other - side, CUT)
+
+
+LOCAL_CLUSTER = (
+    *("add_group", "remove_group", "down", "kill_all", "status", "running", "peer"),
+    *("address", "manifest", "process", "settings"),
+)
+"""A `ProcessCluster` was a `LocalCluster`, with these members."""
+
+MEMBERS: dict[str, dict[str, Callable[[Any], Any]]] = {
+    "Layout": {"retain_bases": lambda layout: layout.keep_exports},
+    "ProcessCluster": {
+        "clerk": lambda cluster: cluster.client,
+        **{name: attrgetter(f"_local.{name}") for name in LOCAL_CLUSTER},
+    },
+    "Proxy": {
+        "way": lambda proxy: proxy.link,
+        "set_between": lambda proxy: partial(_set_between, proxy),
+        "split": lambda proxy: partial(_split, proxy),
+    },
+    "SimCluster": {
+        "clerk": lambda cluster: partial(cluster.client, own_controller=True),
+        "service_clerk": lambda cluster: partial(cluster.client, own_controller=False),
+        "controller_clerk": lambda cluster: cluster.controller_client,
+    },
+}
+"""By the name of a class: its old members, and how to get each from an object."""
+
+
+def with_old_members(cls: C) -> C:
+    """Give the objects of a class their old members. `dir`, `help` and the API pages do not show them."""
+    members = MEMBERS[cls.__name__]
+
+    def old_member(self: object, name: str) -> Any:
+        return members[name](self) if name in members else object.__getattribute__(self, name)
+
+    cls.__getattr__ = old_member  # type: ignore[attr-defined]
+    return cls
+
+
+def layout_fields(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments of a `Layout`, with today's names."""
+    found = dict(fields)
+    if "retain_bases" in found:
+        found["keep_exports"] = found.pop("retain_bases")
+    return found
+
+
+# --- faults and failpoints -------------------------------------------------------------------------------------------
+
+FAULTS = {
+    "partition-one": "partition-isolate",
+    "partition-leader": "partition-isolate",
+    "partition-halves": "partition-minority",
+}
+"""Of `shardkv chaos --faults`."""
+
+FAILPOINTS = {"image.": "snapshot.", "purge.": "compact.", "start.mend.": "start.repair."}
+"""The beginnings of their names."""
+
+
+def failpoint_setting(text: str) -> str:
+    """NAME=ACTION, with today's name."""
+    for old, new in FAILPOINTS.items():
+        if text.strip().startswith(old):
+            return text.replace(old, new, 1)
+    return text
+
+
+# --- JSON ------------------------------------------------------------------------------------------------------------
+
+KEYS = {
+    "status": {"refill": "needs_snapshot", "odd": "diverged", "mended": "repaired"},
+    "diff": {"purged": "compacted"},
+    "history": {"told_from": "start"},
+    "replay": {"base": "start"},
+}
+"""By command: the old keys of its JSON, and today's keys with the same values."""
+
+
+def with_old_keys(command: str, row: Row) -> Row:
+    """An object that this command prints, with the old keys too."""
+    found = row | {old: row[new] for old, new in KEYS.get(command, {}).items() if new in row}
+    if command == "status" and "scrub" in row:
+        found["scrub"] = {**row["scrub"], "mended": row["scrub"]["repaired"]}
+    if command == "diff" and row.get("first_difference"):
+        found["first_difference"] = with_old_keys(command, row["first_difference"])
+    if command == "timeline" and row["kind"] == "crash":
+        found["since_ms"] = row["time_ms"]
+    return found
+
+
+# --- child processes -------------------------------------------------------------------------------------------------
+
+
+def legacy_options(option: str) -> tuple[str, ...]:
+    """The options that give a child process the old import names, if this process has them. `option` is "-m" for Python,
+    before its own "-m", and "-p" for pytest."""
+    return (option, "shardkv.legacy") if "shardkv.legacy" in sys.modules else ()

@@ -1,0 +1,75 @@
+"""The old module `tools.pytest_plugin.sim`: what tests do inside a simulated world."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from shardkv.raftlog.machine import OperationOutcome, plain
+from shardkv.tools.cuts import Cut, between
+from shardkv.tools.legacy.machine import adapted
+from shardkv.tools.sim import checks, client, faults
+from shardkv.tools.sim.cluster import SimCluster, start_cluster
+from shardkv.tools.sim.group import SimGroup, start_group
+from shardkv.tools.sim.world import Simulation as Simulation
+from shardkv.tools.sim.world import SimWorld
+
+_ALONE = Cut("cut", "one peer is cut off from everybody", lambda hosts, rng: between([hosts.peer], hosts.everybody))
+_FAULTS = {
+    "crash": faults.FAULTS["crash"],
+    "crash all": faults.FAULTS["crash-group"],
+    "cut": faults.cut_fault(_ALONE),
+    "split": faults.FAULTS["split"],
+    "pause": faults.FAULTS["pause"],
+    "loss": faults.FAULTS["loss"],
+}
+"""No faults of disks: an old test does not expect them."""
+
+
+def make_group(
+    world: SimWorld, machine: Callable[[], Any], peers: int = 3, *, gid: int = 1, **options: Any
+) -> SimGroup:
+    """`start_group`, for a state machine of either contract."""
+    return start_group(world, lambda: adapted(machine()), peers, gid=gid, **options)
+
+
+async def make_cluster(
+    world: SimWorld, *, groups: int = 2, controllers: int = 3, replicas: int = 3, shards: int = 12
+) -> SimCluster:
+    """`start_cluster`."""
+    return await start_cluster(world, ctrl_peers=controllers, groups=groups, replicas=replicas, shards=shards)
+
+
+class GroupClient(client.GroupClient):
+    """Its `once` returns the outcome, where today's returns the reply or raises."""
+
+    async def once(self, command: bytes) -> OperationOutcome:  # type: ignore[override]
+        """`Applied`, `NotLeader`, `NotTaken` or `Unknown`."""
+        return await self._outcome(plain(command))
+
+
+async def trouble(
+    group: SimGroup,
+    seconds: float,
+    *,
+    kinds: Iterable[str] = tuple(_FAULTS),
+    every_s: float = 0.5,
+    lasts_s: float = 1.0,
+) -> dict[str, int]:
+    """`inject_faults` with the old kinds. Returns how many there were of each."""
+    return await faults.inject([group], seconds, _FAULTS, list(kinds), every_s, lasts_s)
+
+
+async def settle(group: SimGroup, within_s: float = 30.0) -> None:
+    """`settle`, whose first argument has another name today."""
+    await checks.settle(group, within_s)
+
+
+def check_group(group: SimGroup, *, rows: bool = True) -> None:
+    """`check_peers`."""
+    checks.check_peers(group, rows=rows)
+
+
+def check_cluster(cluster: SimCluster) -> None:
+    """`check_peers`."""
+    checks.check_peers(cluster, rows=False)

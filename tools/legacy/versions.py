@@ -1,0 +1,111 @@
+"""The first release's rule for versions: a missing key has version 0, and each put adds 1. So a key begins at 1 again after
+a delete. Only the command `shardkv check` uses this rule.
+
+The search is that of `VersionedModel`, except for what depends on versions that only grow.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+
+from shardkv.tools.checker.history import Op
+from shardkv.tools.checker.linearizability import MISSING, State, VersionedModel, VersionedSearch
+from shardkv.tools.checker.search import IMPOSSIBLE, Impossible, Node, Place, Search, Sorted, Verdict, with_one_more
+
+
+def judge_by_old_rule(ops: Sequence[Op], model: VersionedModel, today: Verdict, steps_max: int) -> Verdict:
+    """Judge all keys by the old rule, until one is illegal. `today` is the verdict of `model`. The keys that failed there
+    come first: most histories that fail by one rule fail by both."""
+    old = OldVersionedModel()
+    old.initial = model.initial
+    by_key: dict[bytes, list[Op]] = defaultdict(list)
+    for op in ops:
+        by_key[op.key].append(op)
+    found = []
+    for key in dict.fromkeys(one.key for one in (*today.failed, *today.keys)):
+        found.append(old._search(key, by_key[key], steps_max).run())
+        if found[-1].verdict == "illegal":
+            break
+    return Verdict(sorted(found, key=lambda one: one.key))
+
+
+class OldVersionedModel(VersionedModel):
+    """Keys whose versions begin again after a delete."""
+
+    def _step(self, state: State, op: Op) -> State | Impossible:
+        """See `Model`."""
+        if op.op == "get" and op.result != "no key":
+            right = state.version > 0 and state.value == op.value and op.now in (None, state.version)
+            return state if right else IMPOSSIBLE
+        after = IMPOSSIBLE if op.op == "get" else self._effect(state, op)
+        if after is not IMPOSSIBLE:
+            told = state.version if op.op == "delete" else after.version
+            return after if op.result == "ok" and op.now in (None, told) else IMPOSSIBLE
+        if op.result == "no key":
+            return state if state.version == 0 else IMPOSSIBLE
+        right = op.result == "mismatch" and state.version > 0 and op.now in (None, state.version)
+        return state if right else IMPOSSIBLE
+
+    def _effect(self, state: State, op: Op) -> State | Impossible:
+        """See `Model`."""
+        if op.version not in (None, state.version):
+            return IMPOSSIBLE
+        if op.op == "delete":
+            return MISSING if state.version > 0 else IMPOSSIBLE
+        return State(op.value, state.version + 1)
+
+    def _sort_out(self, ops: Sequence[Op]) -> Sorted:
+        """See `Model`. A put that needs a missing key gives version 1."""
+        found = super()._sort_out(ops)
+        for number, one in enumerate(found.known):
+            if (one.op.op, one.op.result, one.op.version, one.op.now) == ("put", "ok", 0, None):
+                found.known[number] = one._replace(op=replace(one.op, now=1))
+        return found
+
+    def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
+        """See `Model`."""
+        return _OldSearch(self, key, ops, steps_max)
+
+
+class _OldSearch(VersionedSearch):
+    def step(self, state: State, op: Op) -> State | Impossible:
+        after = self.model._step(state, op)
+        return IMPOSSIBLE if after is IMPOSSIBLE else self._plain(after)
+
+    def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
+        """After a delete, a write that needs a version is possible again."""
+        return counts if self.deletes else super().used(counts)
+
+    def unknown(self, place: Place) -> list[tuple[Op, Node]]:
+        """If all versions are known: a put only if the next operation needs a higher version, a delete if a lower one."""
+        low, bits, counts, state = place.node
+        wanted = [_needs(state, self.known[index].op) for index in self.open(low, bits)[0]]
+        versions = [version for version in wanted if version is not None]
+        lower = any(version < state.version for version in versions)
+        if lower:
+            versions += self.delete_versions  # which may have to be reached first
+        helps = {"delete": lower, "put": any(version > state.version for version in versions)}
+        found: list[tuple[Op, Node]] = []
+        for number in (*self.by_version.get(None, ()), *self.by_version.get(state.version, ())):
+            count, ops = counts[number], self.classes[number]
+            if count == len(ops) or ops[count].start > place.until or (self.lazy and not helps[ops[count].op]):
+                continue
+            after = self.model._effect(state, ops[count])
+            if after is not IMPOSSIBLE:
+                found.append((ops[count], (low, bits, with_one_more(counts, number), self._plain(after))))
+        return found
+
+
+def _needs(state: State, op: Op) -> int | None:
+    """A version that would make a known operation possible."""
+    if op.result == "no key":
+        return 0
+    if op.result == "mismatch":
+        return state.version + 1 if op.now is None else op.now
+    if op.op == "delete":
+        return next((version for version in (op.now, op.version) if version is not None), 1)
+    if op.version is not None:
+        return op.version
+    return None if op.now is None else op.now - 1
