@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.errors import Maybe
+from shardkv.errors import Maybe, leaves
+from shardkv.raftlog.net.base import report
 
 T = TypeVar("T")
 
@@ -75,6 +76,10 @@ def _exiting() -> Iterator[None]:
         raise RuntimeError("this process is exiting, so its clients are closed") from None
 
 
+def _is_cancellation(error: BaseException) -> bool:
+    return all(isinstance(leaf, trio.Cancelled) for leaf in leaves(error))
+
+
 loop = Loop()
 os.register_at_fork(after_in_child=loop.forked)
 atexit.register(loop.end)
@@ -83,14 +88,16 @@ atexit.register(loop.end)
 class Background:
     """Runs the calls of one client. To open and close it blocks the caller for about a millisecond.
 
-    **The rule**: a function that is given to `run_sync_soon` never raises. An exception there would end the loop, and
-    with it all clients of the process.
+    **The rule**: a task of the loop, or a function that is given to `run_sync_soon`, never raises. An exception there
+    would end the loop, and with it all clients of the process.
     """
 
     def __init__(self, network: AbstractAsyncContextManager[Any]) -> None:
         """`network` stays open until `close`. Raises what its opening raises."""
         self._process = os.getpid()
         self._closing = False
+        self._failure: BaseException | None = None
+        """What has ended the network, if it was not closed."""
         self._closed: Future[None] = Future()
         opened: Future[None] = Future()
         with loop.opening, _exiting():
@@ -106,10 +113,14 @@ class Background:
                     await trio.sleep_forever()
                 finally:
                     self._closing = True  # the nursery takes no more tasks
-        except Exception as error:  # tidy: who opens the client gets it
-            if opened.done():
+        except BaseException as error:  # tidy: who opens the client gets it, or who calls it next
+            if _is_cancellation(error):
                 raise
-            opened.set_exception(error)
+            if opened.done():
+                self._failure = error
+                report("a client has failed, and is closed", error)
+            else:
+                opened.set_exception(error)
         finally:
             self._closed.set_result(None)
 
@@ -146,8 +157,10 @@ class Background:
 
     def _begin(self, work: Callable[[], Awaitable[T]], future: Future[T]) -> None:
         if self._closing:
+            closed = RuntimeError("this client is closed")
+            closed.__cause__ = self._failure
             with suppress(InvalidStateError):  # the caller has cancelled it
-                future.set_exception(RuntimeError("this client is closed"))
+                future.set_exception(closed)
         else:
             self._nursery.start_soon(self._serve, work, future)
 
@@ -161,7 +174,9 @@ class Background:
             future.add_done_callback(ended)
             try:
                 future.set_result(await work())
-            except Exception as error:  # noqa: BLE001  # tidy: the caller gets it
+            except BaseException as error:  # tidy: the caller gets it
+                if _is_cancellation(error):
+                    raise
                 future.set_exception(error)
             finally:
                 if not future.done():  # cancelled, and not by the caller

@@ -36,7 +36,7 @@ from shardkv.peer_disk import STATE_STALL_S, open_shrunk, watch_disk
 from shardkv.protocol import MAX_REASON_CHARS, OK_FIELDS, Code, Method, decode_reply, error
 from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S
+from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.storage import format_of, mark_level
 from shardkv.raftlog.types import LEVEL, LogId
@@ -266,7 +266,8 @@ class FolderServer:
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """See `RpcClient.start_soon`."""
-        self._nursery.start_soon(work)
+        if not self._nursery.cancel_scope.cancel_called:
+            self._nursery.start_soon(contained, work)
 
     # --- for callers in other threads --------------------------------------------------------------------------------
 

@@ -54,7 +54,7 @@ class Denied(CallFailed):
 
 
 class TooLong(CallFailed):
-    """The request is longer than this server's settings allow. It was not sent."""
+    """The request is longer than the protocol or this server's settings allow. It was not sent."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, sent=False)
@@ -147,6 +147,21 @@ class RpcClient(Protocol):
         ...
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a task beside the calls, until the client is closed. It must not raise. Does nothing if the client is closed
-        already."""
+        """Run a task beside the calls, until the client is closed. Does nothing if the client is closed already. The task
+        should give its errors to whoever waits for it. If it raises, only this task ends (`contained`)."""
         ...
+
+
+def report(what: str, error: BaseException) -> None:
+    """Log an error that nobody waits for. Unless the program has set up logging, it goes to standard error."""
+    import logging  # slow to load, and hardly ever needed
+
+    logging.getLogger("shardkv").error("shardkv: %s", what, exc_info=error)
+
+
+async def contained(work: Callable[[], Awaitable[None]]) -> None:
+    """Run `work`, and report its error instead of raising it. In a nursery it would end the client."""
+    try:
+        await work()
+    except Exception as error:  # noqa: BLE001  # tidy: one task must not end the others
+        report("a task of a client has failed", error)

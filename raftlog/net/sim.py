@@ -31,6 +31,7 @@ from shardkv.raftlog.net.base import (
     EnvelopeSink,
     RequestSink,
     StillOut,
+    TooLong,
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
@@ -412,7 +413,7 @@ class SimRpcClient:
         try:
             data = encode_request(self.requests_sent, method, args)
         except CodecError as error:
-            raise CallFailed(f"a request that can't be sent: {error}", sent=False) from error
+            raise TooLong(f"a request that can't be sent: {error}") from error
         call = _Call(self, address, gid, data)
         self.requests_sent += 1
         self.host.sent += 1

@@ -31,6 +31,7 @@ from shardkv.raftlog.net.base import (
     TooLong,
     Untrusted,
     WrongServer,
+    contained,
 )
 from shardkv.raftlog.net.frames import (
     AT_WORK,
@@ -450,14 +451,14 @@ class TcpRpcClient:
         try:
             data = encode_request(number, method, args)
         except CodecError as error:
-            raise CallFailed(f"a request that can't be sent: {error}", sent=False) from error
+            raise TooLong(f"a request that can't be sent: {error}") from error
         connection = self._connections.get((address, gid))
         if connection is not None and connection.forked:
             connection.scope.cancel()
             connection.close("this process was forked")
         if connection is None or connection.closed:
             connection = self._connections[address, gid] = _Connection(address, gid, self._reply)
-            self._nursery.start_soon(self._serve, connection)
+            self.start_soon(partial(self._serve, connection))
         call = connection.calls[number] = _Call(keep)
         connection.put(number, data)
         return await self._reply(connection, number, call, timeout_s)
@@ -465,7 +466,7 @@ class TcpRpcClient:
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """See `RpcClient.start_soon`."""
         if self._nursery is not None:
-            self._nursery.start_soon(work)
+            self._nursery.start_soon(contained, work)
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:
         call.timeout_s, call.deadline = timeout_s, trio.current_time() + timeout_s
@@ -512,6 +513,9 @@ class TcpRpcClient:
             why, failure = str(error), Untrusted
         except (OSError, ValueError) as error:
             why = str(error) or type(error).__name__
+        except Exception as error:  # tidy: the calls of this connection are told, and the next one makes a new one
+            why = f"the connection has failed: {error!r}"
+            raise
         finally:
             connection.close(why, failure)
 

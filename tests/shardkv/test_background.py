@@ -21,6 +21,7 @@ import trio
 import shardkv
 from shardkv.background import Loop, loop
 from shardkv.client_session import WINDOW
+from shardkv.raftlog.net import tcp_client
 from tests.shardkv.served import LIMIT_S, Cluster
 
 
@@ -221,6 +222,7 @@ def test_ctrl_c_ends_a_blocking_call(cluster: Cluster) -> None:
 def test_to_close_a_client_ends_the_calls_of_other_threads(cluster: Cluster) -> None:
     """What became of a write nobody knows then."""
     kv = shardkv.connect_sync(cluster.address)
+    kv.put("k", b"first")
     with ThreadPoolExecutor(1) as pool:
         cluster.holding = True
         write = pool.submit(kv.put, "k", b"v", deadline_s=None)
@@ -243,6 +245,67 @@ def test_a_closed_client_says_so(cluster: Cluster, run: Callable[..., Any]) -> N
             await kv.get("k")
 
     run(main)
+
+
+@pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main())], ids=["trio", "asyncio"])
+@pytest.mark.parametrize("in_folder", [False, True])
+def test_a_task_that_fails_ends_no_client(
+    cluster: Cluster, run: Callable[..., Any], in_folder: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Watches and locks have such tasks."""
+
+    async def fail() -> None:
+        raise KeyError("a bug")
+
+    async def main() -> None:
+        async with shardkv.open(tmp_path / "store") if in_folder else shardkv.connect(cluster.address) as kv:
+
+            async def start() -> None:
+                kv._router.rpc.start_soon(fail)
+
+            await kv._run(start)
+            assert await kv.put("k", b"v") == 1
+
+    run(main)
+    assert "KeyError: 'a bug'" in caplog.text
+
+
+@pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyError("k")])
+def test_whatever_a_call_raises_goes_to_its_caller(cluster: Cluster, error: BaseException) -> None:
+    async def fail() -> None:
+        raise error
+
+    with shardkv.connect_sync(cluster.address) as kv:
+        with pytest.raises(type(error)):
+            kv.opened()._run(fail).send(None)
+        assert kv.put("k", b"v") == 1
+
+
+def test_a_client_that_breaks_ends_no_other(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    async def fail() -> None:
+        raise KeyError("a bug")
+
+    with shardkv.connect_sync(cluster.address) as broken, shardkv.connect_sync(cluster.address) as other:
+        other.put("k", b"v")
+        loop.started()[0].run_sync_soon(broken.opened()._router.rpc._nursery.start_soon, fail)
+        broken._background._closed.result(LIMIT_S)
+        with pytest.raises(RuntimeError, match="is closed") as closed:
+            broken.get("k")
+        assert "a bug" in repr(closed.value.__cause__) and "a bug" in caplog.text
+        assert other.put("k", b"w") == 2
+
+
+def test_a_connection_that_fails_in_a_new_way_ends_only_itself(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(body: bytes) -> Any:
+        monkeypatch.undo()
+        raise MemoryError
+
+    with shardkv.connect_sync(cluster.address) as kv:
+        kv.put("k", b"v")
+        monkeypatch.setattr(tcp_client, "decode_replies", fail_once)
+        assert kv.get("k") == (b"v", 1)
 
 
 def test_a_cancelled_call_of_a_closed_client_harms_no_other(cluster: Cluster) -> None:
