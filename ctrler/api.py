@@ -37,8 +37,9 @@ from random import Random, SystemRandom
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
+from shardkv.controller_caller import ControllerCaller
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.group_caller import ATTEMPT_S, GroupCaller
+from shardkv.group_caller import ATTEMPT_S
 from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard, decode_reply
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
@@ -187,6 +188,8 @@ CHANGE_ATTEMPT_S = 5.0
 CHANGE_RESEND_S = 0.1
 """How often a change is sent again, in case the request or the reply was lost. The controllers recognize it by its
 request id."""
+HISTORY_PAGE = 50
+"""How many configurations are asked for at a time. So many fit into a reply, also with the most shards."""
 
 
 class PastConfig(NamedTuple):
@@ -208,7 +211,7 @@ class ControllerClient:
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], rng: Random | None = None) -> None:
         self._rng = rng or SystemRandom()
-        self._group = GroupCaller(rpc, 0, addresses, rng=self._rng)
+        self._group = ControllerCaller(rpc, addresses, rng=self._rng)
 
     @property
     def requests_sent(self) -> int:
@@ -348,7 +351,11 @@ class ControllerClient:
         self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
     ) -> list[PastConfig]:
         """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
-        (rows,) = await self._call(Control.HISTORY, [first, last], 1, deadline_s)
+        end = (await self.status(deadline_s=deadline_s))["current"] if last is None else last
+        rows = []
+        for start in range(first, end + 1, HISTORY_PAGE):
+            (page,) = await self._call(Control.HISTORY, [start, min(start + HISTORY_PAGE - 1, end)], 1, deadline_s)
+            rows += page
         return [PastConfig(ShardConfig.from_json(text), bytes(r), a, b) for _, text, r, a, b in rows]
 
     async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:

@@ -31,15 +31,16 @@ import trio
 from shardkv import txn
 from shardkv.arguments import key_bytes, row_limit, ttl_ms, value_bytes, version_number
 from shardkv.background import Background, loop
-from shardkv.client_session import RETRY_S, ClientSession, Write, result_of
+from shardkv.client_session import ClientSession, Write, encoded, result_of
 from shardkv.client_watch import Change, Watch
+from shardkv.controller_caller import ControllerCaller
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.group_caller import ATTEMPT_S, GroupCaller, after_a_lost_reply, next_attempt_s
+from shardkv.group_caller import GroupCaller, after_a_lost_reply
+from shardkv.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.lock import Lock, SyncLock
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
-    OK_FIELDS,
     Check,
     Code,
     Delete,
@@ -51,8 +52,6 @@ from shardkv.protocol import (
     SetStep,
     Step,
     Transact,
-    decode_reply,
-    hint_of,
     rows_of,
 )
 from shardkv.raftlog.codec import CodecError
@@ -69,12 +68,6 @@ from shardkv.txn import TxnResult
 
 DEADLINE_S = 10.0
 """The default deadline of a call, in seconds."""
-CALLS_AT_ONCE = 64
-"""How many calls of one `get_many` or `put_many` run at the same time."""
-BYTES_AT_ONCE = 4 << 20
-"""How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group. A
-further call waits, and its deadline starts only when it is sent. The size of a value that is still to be read is
-estimated from earlier ones."""
 
 _DEFAULT: Any = object()
 _NONE: Any = object()
@@ -137,10 +130,13 @@ class Client:
         self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
         self._session = ClientSession(router.rng) if sessions else None
         self._resend = resend
+        self._is_urgent = False
 
     def here(self) -> Client:
-        """The same client, for tasks that run in its own loop."""
+        """The same client, for tasks that run in its own loop. Their calls do not wait behind the program's: a lock must be
+        renewed in time, however many writes wait."""
         client = copy(self)
+        client._is_urgent = True
         client._run = run_here
         return client
 
@@ -288,19 +284,7 @@ class Client:
         finder = GroupFinder(self._router, of)
         with trio.move_on_after(float("inf") if limit is None else limit):
             await finder.start()
-            attempt_s = ATTEMPT_S
-            while True:
-                group = await finder.group()
-                attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=ask_again_s)
-                attempt_s = next_attempt_s(attempt_s, attempt)
-                if attempt.reply is None:
-                    await finder.silent(group)
-                    continue
-                reply = _reply_of(attempt.reply, OK_FIELDS[method])
-                if reply.code is not Code.WRONG_GROUP:
-                    finder.served(group)
-                    return reply
-                await finder.refused(hint_of(reply))
+            return await finder.read(method, args, ask_again_s, urgent=self._is_urgent)
         raise Unavailable(finder.timeout_text(limit))
 
     async def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Any:
@@ -308,21 +292,24 @@ class Client:
         and all attempts."""
         limit = self._deadline(deadline_s)
         finder = GroupFinder(self._router, command.key)
+        data = encoded(command)
         write, answered = None, False
         try:
             with trio.move_on_after(float("inf") if limit is None else limit):
                 shard = await finder.start()
                 session = None if self._session is None else self._session.of(shard)
-                while session is not None and session.is_full:
-                    await trio.sleep(RETRY_S)
-                write = Write(command, session, self._resend)
+                if session is not None:
+                    await session.enter(finder, urgent=self._is_urgent)
+                write = Write(command, data, session, self._resend)
                 while True:
                     group = await finder.group()
+                    if group.is_crowded and not self._is_urgent:
+                        await group.wait_turn()
                     reply = await write.attempt(group)
                     if reply is None:
                         await finder.silent(group)
                     elif reply.code is Code.WRONG_GROUP:
-                        await finder.refused(hint_of(reply))
+                        await finder.refused(reply)
                     else:
                         finder.served(group)
                         answered = True
@@ -345,11 +332,11 @@ class Client:
         Other clients may write between the reads. Each key has its own deadline, which starts when its request is
         sent.
         """
-        wanted = {key: key_bytes(key) for key in keys}
+        wanted, limit = {key: key_bytes(key) for key in keys}, self._deadline(deadline_s)
 
         async def one(key: K) -> Versioned | KvError:
             in_flight = self._in_flight[self._router.owner(wanted[key])]
-            found = await in_flight.use(None, lambda: self._get(wanted[key], deadline_s))
+            found = await in_flight.use(None, lambda: self._get(wanted[key], limit), limit)
             if found is None:
                 return NoKey(f"no such key: {key!r}")
             in_flight.learn_size(len(found.value))
@@ -363,11 +350,12 @@ class Client:
         """Store many values, each without a condition. For each key, returns its new version, or the `KvError` that
         `put` would raise. The deadlines are as in `get_many`."""
         commands = {key: Put(key_bytes(key), value_bytes(value), None) for key, value in values.items()}
+        limit = self._deadline(deadline_s)
 
         async def one(key: K) -> int:
             command = commands[key]
             in_flight = self._in_flight[self._router.owner(command.key)]
-            return int(await in_flight.use(len(command.value), lambda: self._write(command, deadline_s)))
+            return int(await in_flight.use(len(command.value), lambda: self._write(command, limit), limit))
 
         return await self._run(lambda: call_each(commands, one))
 
@@ -428,67 +416,13 @@ class Client:
         """One page of one shard: its rows, and where the next page begins; None after the last page."""
         args = [shard, start, stop, limit, MAX_PAGE_BYTES]
         in_flight = self._in_flight[self._router.owner(shard)]
-        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, deadline_s))
+        seconds = self._deadline(deadline_s)
+        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
         result_of(reply, uncertain=False)
         found = list(rows_of(reply.fields[0]))
         rows = [Row(key, value, version) for key, value, version in found if value is not None]
         in_flight.learn_size(sum(len(row.key) + len(row.value) for row in rows))
         return rows, found[-1][0] + b"\0" if reply.fields[1] else None
-
-
-class InFlightBytes:
-    """Limits how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call goes
-    ahead whatever its size.
-
-    While the group does not reply, the limit doubles with each call that fails. Otherwise the calls would wait for
-    each other's deadlines, one after another.
-
-    Invariant: `_taken` is the sum of what the running calls have taken.
-    """
-
-    def __init__(self, most: int) -> None:
-        self._most = self._now_most = most
-        self._taken = 0
-        self._queue = trio.Lock()
-        self._left = trio.Event()
-        self._expected = most // CALLS_AT_ONCE
-
-    async def use(self, size: int | None, call: Callable[[], Awaitable[T]]) -> T:
-        """Run `call` when there is space for it. `size` as in `enter`."""
-        taken = await self.enter(size)
-        silent = False
-        try:
-            return await call()
-        except (Unavailable, Maybe):
-            silent = True
-            raise
-        finally:
-            self.leave(taken, silent=silent)
-
-    async def enter(self, size: int | None = None) -> int:
-        """Wait for space for `size` bytes; None means that the size is unknown and is estimated. Returns what was
-        taken, for `leave`."""
-        if self._queue.locked() or self._full(size):
-            async with self._queue:
-                while self._full(size):
-                    self._left = trio.Event()
-                    await self._left.wait()
-        taken = self._expected if size is None else size
-        self._taken += taken
-        return taken
-
-    def _full(self, size: int | None) -> bool:
-        return self._taken > 0 and self._taken + (self._expected if size is None else size) > self._now_most
-
-    def leave(self, taken: int, *, silent: bool = False) -> None:
-        """A call has ended. `silent`: the group did not reply."""
-        self._taken -= taken
-        self._now_most = 2 * self._now_most if silent else self._most
-        self._left.set()
-
-    def learn_size(self, size: int) -> None:
-        """A call whose size was unknown has returned this many bytes."""
-        self._expected = max(size, self._expected * 7 // 8)
 
 
 class Scan:
@@ -578,32 +512,6 @@ def _step_result(step: Step, result: Any) -> Any:
     return None if result is None else Versioned(*result[:2]) if isinstance(step, GetStep) else result
 
 
-def _reply_of(body: list[Any], fields: int) -> Reply:
-    try:
-        return decode_reply(body, fields)
-    except CodecError as error:
-        raise Refused(f"the server replied in another format: {error}") from error
-
-
-async def call_each(keys: Iterable[A], call: Callable[[A], Awaitable[T]]) -> dict[A, T | KvError]:
-    """Call `call` for every key, `CALLS_AT_ONCE` at a time. Returns the result or the `KvError` for each key, in
-    order."""
-    found: dict[A, Any] = dict.fromkeys(keys)
-    room = trio.CapacityLimiter(CALLS_AT_ONCE)
-
-    async def one(key: A) -> None:
-        async with room:
-            try:
-                found[key] = await call(key)
-            except KvError as error:
-                found[key] = error
-
-    async with trio.open_nursery() as nursery:
-        for key in found:
-            nursery.start_soon(one, key)
-    return found
-
-
 # --- connecting ------------------------------------------------------------------------------------------------------
 
 Where = str | os.PathLike[str] | Sequence[str]
@@ -648,15 +556,20 @@ def make_client(
     resend: bool = False,
 ) -> Client:
     """A client over any network. `controllers` are the addresses of some controllers. For the rest see `Options`."""
-    control = GroupCaller(rpc, 0, controllers, rng=rng)
+    control = ControllerCaller(rpc, controllers, rng=rng)
 
     async def query() -> Routing:
         reply = await control.call(QUERY, [None], deadline_s=None)
         if reply[0] != Code.OK:
             raise Refused(f"the controllers refused a query: {reply!r:.100}")
-        return decode_routing(reply[1:])
+        try:
+            return decode_routing(reply[1:])
+        except CodecError as error:
+            raise Refused(f"the controllers replied in another format: {error}") from error
 
-    return Client(Router(rpc, query, rng, lambda: control.why), deadline_s=deadline_s, sessions=sessions, resend=resend)
+    router = Router(rpc, query, rng, lambda: control.why)
+    control.peers = router.peers
+    return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 
 
 def make_group_client(
@@ -764,7 +677,7 @@ def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
 async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
     """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.
 
-    `where` is the address of a controller, a list of several (not all have to be up), or the directory of the
+    `where` is the address of a controller, a list of several (one that is up is enough), or the directory of the
     cluster. Anything else raises `ValueError`. `Options` lists the other arguments. Nothing is sent before the first
     call.
 

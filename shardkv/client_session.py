@@ -5,6 +5,9 @@ If a reply is lost, the client sends the write again. The servers must recognize
 explains the numbers. Sessions belong to shards and move with them. So a client (`ClientSession`) has one
 `ShardSession` for each shard.
 
+A write names a recent *tick* of its shard. With an old one, a shard that has forgotten sessions since then could not
+tell a repeated write from a new one. So before its first write to a shard, and after a pause, a client asks for it.
+
 `Write` is a write in progress, from the first attempt to the outcome.
 
 **The rule**: a write that may have taken effect is never reported as failed. If its outcome cannot be found out, the
@@ -15,12 +18,17 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass, field
+from math import inf
 from random import Random, SystemRandom
 from typing import Any, NamedTuple
+
+import trio
 
 from shardkv.errors import Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.group_caller import ATTEMPT_S, Attempt, GroupCaller, next_attempt_s
 from shardkv.protocol import (
+    COMMAND_BYTES_MAX,
+    MAX_STEPS,
     Code,
     Command,
     KeyCommand,
@@ -32,11 +40,15 @@ from shardkv.protocol import (
     ok_fields,
 )
 from shardkv.raftlog.codec import CodecError
+from shardkv.router import GroupFinder
 
 # --- sessions --------------------------------------------------------------------------------------------------------
 
 WINDOW = 64
 """The most operations of one client on one shard at the same time. The servers accept more."""
+
+RECENT_S = 10.0
+"""How long a tick counts as recent. It is too old only after 4,096 other clients have written to the shard."""
 
 
 class SessionHeader(NamedTuple):
@@ -56,6 +68,42 @@ class ShardSession:
     next_seq: int = 1
     as_of: int = 0
     open: set[int] = field(default_factory=set)
+    recent_until: float = -inf
+    """See `RECENT_S`."""
+    _entered: int = 0
+    """How many writes have a place in the window, and no number yet."""
+    _urgent: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+    _line: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+    _asking: trio.Lock = field(default_factory=trio.Lock)
+
+    async def enter(self, finder: GroupFinder, *, urgent: bool) -> None:
+        """Wait until a write may `begin`, which it must do at once: there is a place in the window, and the tick is recent.
+        Writes get their places in order, the `urgent` ones first."""
+        if self.is_full:  # always so while others wait
+            await (self._urgent if urgent else self._line).park()
+        else:
+            self._entered += 1
+        try:
+            if trio.current_time() >= self.recent_until:
+                await self._ask_tick(finder, urgent)
+        except BaseException:  # tidy: it is raised again
+            self._entered -= 1
+            self._let_in()
+            raise
+        self._entered -= 1
+
+    async def _ask_tick(self, finder: GroupFinder, urgent: bool) -> None:
+        async with self._asking:
+            if trio.current_time() >= self.recent_until:
+                reply = await finder.read(Method.TICK, [finder.shard], urgent=urgent)
+                # A server that does not know this call refuses it. Then the reply to the write tells the tick.
+                self.seen(reply.fields[0] if reply.code is Code.OK and type(reply.fields[0]) is int else 0)
+                self.recent_until = trio.current_time() + RECENT_S
+
+    def _let_in(self) -> None:
+        while (self._urgent or self._line) and not self.is_full:
+            self._entered += 1
+            (self._urgent or self._line).unpark()
 
     def begin(self) -> SessionHeader:
         """The header of a new write."""
@@ -67,6 +115,14 @@ class ShardSession:
     def end(self, header: SessionHeader) -> None:
         """The write will not be sent again."""
         self.open.discard(header.seq)
+        self._let_in()
+
+    def renew(self, header: SessionHeader) -> SessionHeader:
+        """A new header for a write that had no effect. It keeps its place."""
+        self.open.discard(header.seq)
+        renewed = self.begin()
+        self._let_in()
+        return renewed
 
     def seen(self, tick: int | None) -> None:
         """Remember the shard's tick from a reply."""
@@ -76,7 +132,7 @@ class ShardSession:
     @property
     def is_full(self) -> bool:
         """Whether a new write must wait until another one ends."""
-        return len(self.open) >= WINDOW or (bool(self.open) and self.next_seq - min(self.open) >= WINDOW)
+        return (self.next_seq - min(self.open) if self.open else 0) + self._entered >= WINDOW
 
 
 class ClientSession:
@@ -96,16 +152,28 @@ class ClientSession:
         """The session on `shard`."""
         if self._process != os.getpid():
             self._begin(SystemRandom())
-        return self._shards.setdefault(shard, ShardSession(self.client))
+        session = self._shards.get(shard)
+        if session is None:
+            session = self._shards[shard] = ShardSession(self.client)
+        return session
 
 
 # --- one write -------------------------------------------------------------------------------------------------------
 
-RETRY_S = 0.005
-"""How long a write waits before it looks again whether its session has space."""
-
 NO_SESSION = SessionHeader(0, 0, 0, 0)
 """The header of a write without a session, like those of the labs' clerk."""
+
+
+def encoded(command: KeyCommand) -> bytes:
+    """The command as it is sent. Raises `Refused` if it is too large for any server."""
+    if isinstance(command, Transact):
+        count = len(command.checks) + len(command.steps) + len(command.otherwise)
+        if count > MAX_STEPS:
+            raise Refused(f"a transaction of {count} checks and steps; at most {MAX_STEPS}")
+    data = encode_command(command)
+    if len(data) > COMMAND_BYTES_MAX:
+        raise Refused(f"a transaction of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")
+    return data
 
 
 def result_of(reply: Reply, *, uncertain: bool) -> Any:
@@ -132,11 +200,11 @@ def result_of(reply: Reply, *, uncertain: bool) -> Any:
 
 class Write:
     """A write in progress. Each attempt goes to the group that serves the shard at that time. With `resend`, a write
-    without a session that names a version is also sent again after a lost reply."""
+    without a session that names a version is also sent again after a lost reply. `data` is the encoded command."""
 
-    def __init__(self, command: Command, session: ShardSession | None, resend: bool = False) -> None:
+    def __init__(self, command: Command, data: bytes, session: ShardSession | None, resend: bool = False) -> None:
         self.command = command
-        self._data = encode_command(command)
+        self._data = data
         self.session = session
         self.header = session.begin() if session is not None else NO_SESSION
         self.attempt_s = ATTEMPT_S
@@ -170,13 +238,13 @@ class Write:
             reply = decode_reply(attempt.reply, ok_fields(self.command))
         except CodecError as error:
             raise Maybe(f"the write was sent, but group {group.gid} replied in another format: {error}") from error
-        if self.session is not None:
+        if self.session is not None and reply.tick is not None:
             self.session.seen(reply.tick)
+            self.session.recent_until = trio.current_time() + RECENT_S
         if reply.code is Code.SESSION_EXPIRED and self.session is not None:
             if self.uncertain:
                 raise Maybe("the session expired before the outcome of an earlier attempt was known")
-            self.session.end(self.header)
-            self.header = self.session.begin()
+            self.header = self.session.renew(self.header)
             return None
         return reply
 

@@ -48,6 +48,9 @@ REPEATS_PER_ANSWER = 0.5
 """How many more after each reply. A network that loses one frame in ten needs 0.3. A busy group gets at most half as many
 requests again. After each attempt that ends without a reply there is one more. Otherwise a client whose repeats are used
 up would only wait, longer and longer, if it loses more frames."""
+ATTEMPTS_AT_ONCE = 1024
+"""With so many attempts in progress a group is crowded. A server reads no more requests of one client, so further ones
+would only time out and be sent again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +149,16 @@ class GroupCaller:
         self.denied: dict[str, str] = {}
         """Peers that did not accept this client's token, and what they said. If all refuse it, calls raise `Refused`. A
         single peer may not know a new token yet."""
+        self._attempts = 0
+        """Those in progress, without those that may take any time."""
+        self._line = trio.lowlevel.ParkingLot()
+        self.is_crowded = False
+        """Whether a caller with many calls should `wait_turn` before its next attempt."""
+
+    async def wait_turn(self) -> None:
+        """Wait until an attempt ends, after those who wait already. The caller must then make its attempt at once: the
+        end of that one wakes the next."""
+        await self._line.park()
 
     async def attempt(
         self,
@@ -173,12 +186,18 @@ class GroupCaller:
         timeout_s = max(timeout_s, 2 * late_s)
         request = _Request(method, args, trip, late_s, free, began + timeout_s)
         attempt = None
+        if not free:
+            self._attempts += 1
+            self.is_crowded = self.is_crowded or self._attempts >= ATTEMPTS_AT_ONCE
         try:
             if not repeatable or (args and type(args[-1]) is bytes and len(args[-1]) > REPEATED_BYTES_MAX):
                 attempt = await self.answer(request, server, began, self.send(request, server, timeout_s))
             else:
                 attempt = await self._repeating(request, server, began)
         finally:
+            if not free:
+                self._attempts -= 1
+                self.is_crowded = self.is_crowded and bool(self._line.unpark())
             waited_s = trio.current_time() - began
             if attempt is None and waited_s > SHORTEST_LATE_S:
                 self._next_after(server)  # cancelled: the caller's deadlines may always be before those of the attempts

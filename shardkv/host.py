@@ -24,10 +24,10 @@ from typing import Any, Protocol
 import trio
 
 from shardkv.admin import Admin
+from shardkv.controller_caller import ControllerCaller
 from shardkv.disk_views import DiskViews
 from shardkv.errors import Refused, leaves
 from shardkv.exports import ExportKeeper
-from shardkv.group_caller import GroupCaller
 from shardkv.group_machine import GroupMachine
 from shardkv.kv_machine import VersionedMachine
 from shardkv.metrics import MetricsServer
@@ -515,7 +515,7 @@ class PeerHost:
 
 def watch_tokens(spec: PeerSpec, rpc: TcpRpcClient, access: Access, server: TcpServer) -> TokenWatch:
     """Keeps this peer's list of the cluster's tokens up to date; see `shardkv.tokens`."""
-    controllers = GroupCaller(rpc, 0, spec.controllers, rng=SystemRandom())
+    controllers = ControllerCaller(rpc, spec.controllers, rng=SystemRandom())
     return TokenWatch(access, controllers, spec.directory, server.check_tokens)
 
 
@@ -531,7 +531,7 @@ class AddressReport:
 
     def __init__(self, spec: PeerSpec, rpc: TcpRpcClient) -> None:
         self._spec = spec
-        self._controllers = GroupCaller(rpc, 0, spec.controllers, rng=SystemRandom()) if spec.controllers else None
+        self._controllers = ControllerCaller(rpc, spec.controllers, rng=SystemRandom()) if spec.controllers else None
 
     def on_request(self, request: Request) -> bool:
         """It answers no requests."""

@@ -329,6 +329,10 @@ class VersionedMachine:
                     return self.ttl(txn, array(args, 1)[0], now_ms)
                 case Method.WATCH:
                     return self.watch(txn, *array(args, 4))
+                case Method.TICK:
+                    _, record, scope = self._place(txn, self.checked_shard(txn, *array(args, 1)))
+                    tick = sessions.counters(txn, scope).tick
+                    return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
                 case Method.STATUS:
                     array(args, 0)
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]

@@ -17,6 +17,7 @@ and their fields. The fields of an OK reply depend on the method:
                                                                     sessions, tick] ...]]
     GET_MANY      [[key ...]]                                    [[reply of GET per key, or [LATER] ...]]
     TTL           [key]                                          [ms until the key expires | null]
+    TICK          [shard]                                        [the shard's tick]
     WATCH         [shard, prefix, exact, after | null]           [position, [[key, value | null, version] ...]]
 
 * SCAN returns the rows with start <= key < stop. After a page that ends with key k, the next one starts at k +
@@ -90,8 +91,9 @@ All these commands may be repeated, and several controllers may send them at the
                b"\\1" + client + seq, 16 bytes (the payload is a long reply)
 
 **Replies under a session** have one more item at the end, also OK replies: the shard's `tick`. The client remembers
-the greatest tick of each shard, and sends it as `as_of`. The body of a reply to WRITE may be the array itself, or a
-byte string that contains the array.
+the greatest tick of each shard, and sends it as `as_of`. If it has no recent one, it asks with TICK first; a server
+that does not know this method refuses it. The body of a reply to WRITE may be the array itself, or a byte string that
+contains the array.
 """
 
 from __future__ import annotations
@@ -104,7 +106,7 @@ from typing import Any, NamedTuple
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
 # --- requests --------------------------------------------------------------------------------------------------------
 
@@ -122,6 +124,7 @@ class Method(IntEnum):
     """Like WRITE, for the commands that move shards. It needs another role."""
     TTL = 8
     WATCH = 9
+    TICK = 12
     PEER_INFO = 64
     PEER_STATUS = 65
     PEER_TRANSFER = 66
@@ -135,7 +138,7 @@ class Method(IntEnum):
 
 NEEDS: dict[int, Role] = {
     **dict.fromkeys((Method.GET, Method.GET_MANY, Method.SCAN, Method.STATUS), Role.READ),
-    **dict.fromkeys((Method.TTL, Method.WATCH), Role.READ),
+    **dict.fromkeys((Method.TTL, Method.WATCH, Method.TICK), Role.READ),
     **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS), Role.READ),
     Method.WRITE: Role.WRITE,
     **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS, Method.PEER_UPGRADE), Role.PEER),
@@ -155,6 +158,9 @@ COMMAND_ITEMS = 4096
 
 MAX_VALUE_BYTES = MAX_COMMAND_BYTES
 """The largest value, in bytes. The client, the server and the state machine check it."""
+
+COMMAND_BYTES_MAX = MAX_ENTRY_BYTES - 256
+"""The longest command. An entry must have room for it and its numbers."""
 
 MAX_PAGE_BYTES = 1 << 20
 """The most bytes in one reply to SCAN, READ_SHARD or GET_MANY. A single larger row is still sent."""
@@ -797,6 +803,7 @@ OK_FIELDS: dict[Method, int] = {
     Method.STATUS: 1,
     Method.GET_MANY: 1,
     Method.TTL: 1,
+    Method.TICK: 1,
     Method.WATCH: 2,
 }
 """How many fields the OK reply of each call has. For WRITE see `ok_fields`."""

@@ -21,10 +21,11 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.arguments import key_bytes
-from shardkv.client import Client, Row, call_each
+from shardkv.client import Client, Row
 from shardkv.client_session import result_of
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
+from shardkv.in_flight import call_each
 from shardkv.protocol import (
     KEEP_TTL,
     MAX_STEPS,
@@ -591,7 +592,7 @@ SCAN_ROWS = 1000
 PARTS = 32
 """How many transactions of FLUSHDB run at the same time."""
 REFRESH_S = 1.0
-"""How long DBSIZE waits for the newest configuration."""
+"""How long DBSIZE waits for the newest configuration, if no group is known for some shard."""
 
 
 class KeyCalls:
@@ -664,18 +665,18 @@ class KeyCalls:
         return number
 
     async def dbsize(self, client: Client) -> int:
-        """DBSIZE: the number of keys. While shards move, it may count some twice, or not at all."""
-        await client._shards()
-        with trio.move_on_after(REFRESH_S):
-            await client._router.refresh()
-        config = await client._router.config()
-        total = 0
-        for gid in sorted(set(config.shards) - {0}):
-            shard = config.shards_of(gid)[0]
-            await client._page(shard, b"", b"", 1)  # finds the leader, which knows the newest state
-            status = await client._read(Method.STATUS, [], shard)
-            total += sum(row[4] for row in status.fields[0] if row[1] == "serving")
-        return total
+        """DBSIZE: the number of keys. While shards move, it may leave some out."""
+        shards, router = range(await client._shards()), client._router
+        if not all(map(router.owner, shards)):
+            with trio.move_on_after(REFRESH_S):
+                await router.refresh()
+        keys: dict[int, int] = {}
+        for shard in shards:
+            if shard not in keys and router.owner(shard):
+                await client._page(shard, b"", b"", 1)  # finds the group, and its leader, which knows the newest state
+                status = await client._read(Method.STATUS, [], shard)
+                keys.update((row[0], row[4]) for row in status.fields[0] if row[1] == "serving")
+        return sum(keys.values())
 
     async def flush(self, client: Client, how: bytes = b"SYNC") -> str:
         """FLUSHDB: delete the keys that exist now."""

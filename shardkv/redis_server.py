@@ -118,6 +118,10 @@ class _Request:
 # --- the server ------------------------------------------------------------------------------------------------------
 
 
+FIND_GROUPS_S = 1.0
+"""How often a new port asks the controllers, until the cluster has a group."""
+
+
 def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
     """The clients that send a user's commands to other peers. They share what they know about the groups."""
     first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
@@ -182,6 +186,8 @@ class RedisServer:
         self._limits = limits or ServerLimits()
         self._clients_of = clients_of
         self._clients: dict[bytes, Sequence[Client]] = {}
+        self._router = clients_of(None)[0]._router
+        """Knows the groups before the first user comes. By then the controllers may be down."""
         self.troubles = Troubles(on_trouble)
         self.arriving = Kept(self._limits.arriving_bytes_max)
         self.unread = Unread(self._limits.unread_all_max)
@@ -215,7 +221,17 @@ class RedisServer:
                 self._nursery.start_soon(self._continue)
                 self._nursery.start_soon(self._check_tokens)
                 self._nursery.start_soon(self._check_progress)
+                self._nursery.start_soon(self._find_groups)
                 await trio.serve_listeners(self._connection, listeners)
+
+    async def _find_groups(self) -> None:
+        while True:
+            with suppress(KvError):
+                if (await self._router.refresh()).current.groups:
+                    break
+            await trio.sleep(FIND_GROUPS_S)
+        for clients in self._clients.values():
+            clients[0]._router.learn_from(self._router)
 
     async def _connection(self, stream: trio.SocketStream) -> None:
         self._count += 1
@@ -532,6 +548,7 @@ class RedisServer:
                 partial(self.unread.room, token), max(1, self._limits.held_bytes_max // COMMAND_BYTES)
             )
             clients = self._clients_of(user)
+            clients[0]._router.learn_from(self._router)
             for others in self._clients.values():  # the controllers may be down
                 clients[0]._router.learn_from(others[0]._router)
             self._clients[token] = clients

@@ -11,22 +11,24 @@ call.
 
 A configuration may be outdated at any time. **The rule**: only the group itself knows whether it serves a shard. If
 it does not, it replies where the shard went, and `Router` remembers this *hint*. A `GroupFinder` takes one call from
-group to group until one of them serves the shard. It follows the hints, and asks the controllers again if they do not
-help.
+group to group until one of them serves the shard. It follows the hints. If they do not help, the router asks the
+controllers again, in a task of its own: a call waits for the controllers only until the first configuration is known.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from math import inf
 from random import Random
 from typing import Any
 
 import trio
 
 from shardkv.config import ShardConfig, shard_of
-from shardkv.group_caller import GroupCaller
-from shardkv.protocol import Hint
+from shardkv.errors import Refused
+from shardkv.group_caller import ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.protocol import OK_FIELDS, Code, Hint, Method, Reply, decode_reply, hint_of
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
 
@@ -86,6 +88,13 @@ def decode_routing(fields: list[Any]) -> Routing:
 RETRY_S = 0.02
 """The pause before a client asks again for a shard that nobody serves."""
 
+ASK_S = 10.0
+"""How long the controllers are asked after the last call has needed them."""
+
+DETOUR_S = 2.0
+"""A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
+long, a call tries the group in the configuration once."""
+
 UNSERVED = "no group serves its shard (`shardkv ctrl join` adds a group)"
 
 
@@ -105,8 +114,15 @@ class Router:
         self.rng = rng
         self._query = query
         self._routing: Routing | None = None
-        self._refreshing: trio.Event | None = None
-        self._answers = 0
+        self._asking: trio.CancelScope | None = None
+        """Around the query that runs."""
+        self._asked = trio.Event()
+        self._waiting = 0
+        """How many calls wait for the query."""
+        self.answers = 0
+        """How many queries have ended with a configuration or an error."""
+        self.failure: Exception | None = None
+        """The error of the last one."""
         self._groups: dict[int, GroupCaller] = {}
         self._hints: dict[int, Hint] = {}
 
@@ -119,31 +135,64 @@ class Router:
         assert self._routing is not None
         return shard_of(key, len(self._routing.current.shards))
 
-    async def refresh(self) -> Routing:
-        """Ask the controllers for the configuration. Calls at the same time share one query. If the call that sent it
-        ends early, for example at its deadline, the next one sends its own."""
-        answers = self._answers
-        while self._refreshing is not None:
-            await self._refreshing.wait()
-            if self._answers > answers and self._routing is not None:
-                return self._routing
-        self._refreshing = trio.Event()
+    def ask(self) -> None:
+        """Ask the controllers for the configuration, unless a query runs already. The caller need not wait."""
+        if self._asking is None:
+            self._asking = scope = trio.CancelScope()
+            self.rpc.start_soon(lambda: self._ask(scope))
+        self._limit_query()
+
+    def _limit_query(self) -> None:
+        if self._asking is not None:
+            self._asking.deadline = inf if self._waiting else trio.current_time() + ASK_S
+
+    async def _ask(self, scope: trio.CancelScope) -> None:
         try:
-            routing = await self._query()
-            self._answers += 1
-            if self._routing is None or routing.current.num >= self._routing.current.num:
-                self._routing = routing
-            for shard in [s for s, hint in self._hints.items() if hint.num <= routing.current.num]:
-                del self._hints[shard]
-            return self._routing
+            with scope:
+                self._take(await self._query())
+                self.answers, self.failure = self.answers + 1, None
+        except Exception as error:  # noqa: BLE001  # tidy: the calls that need the configuration get it
+            self.answers, self.failure = self.answers + 1, error
         finally:
-            self._refreshing.set()
-            self._refreshing = None
+            self._asked.set()
+            self._asking, self._asked = None, trio.Event()
+
+    def _take(self, routing: Routing) -> None:
+        if self._routing is not None and routing.current.num < self._routing.current.num:
+            return
+        self._routing = routing
+        self._hints = {
+            shard: hint._replace(addresses=routing.addresses.get(hint.gid or 0) or hint.addresses)
+            for shard, hint in self._hints.items()
+            if hint.num > routing.current.num
+        }
+
+    def check(self, answers: int) -> None:
+        """Raise the error of the last query, if that has ended since `self.answers` had this value."""
+        if self.failure is not None and self.answers > answers:
+            if isinstance(self.failure, Refused):  # any number of calls may get it, each with its own traceback
+                raise Refused(str(self.failure))
+            raise self.failure
+
+    async def refresh(self) -> Routing:
+        """Ask the controllers for the configuration, and wait for it. Calls at the same time share one query."""
+        answers = self.answers
+        self._waiting += 1
+        try:
+            while self.answers == answers:
+                self.ask()
+                await self._asked.wait()
+        finally:
+            self._waiting -= 1
+            self._limit_query()
+        self.check(answers)
+        assert self._routing is not None
+        return self._routing
 
     def learn_from(self, other: Router) -> None:
         """Take over the configuration that another router knows, if it is newer."""
         if other._routing and (self._routing is None or other._routing.current.num > self._routing.current.num):
-            self._routing = other._routing
+            self._take(other._routing)
 
     def owner(self, of: bytes | int) -> int:
         """The group that probably serves a shard, or the shard of a key. 0 if nothing is known yet."""
@@ -153,10 +202,10 @@ class Router:
         hint = self._hints.get(shard)
         return (hint and hint.gid) or self._routing.owner(shard, ahead=False)
 
-    def group(self, shard: int, *, ahead: bool) -> GroupCaller | None:
-        """The group to ask for a shard. None if no group is known to serve it."""
+    def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
+        """The group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""
         hint = self._hints.get(shard)
-        if hint is not None and hint.gid and hint.addresses:
+        if hint is not None and hinted and hint.gid and hint.addresses:
             return self._caller(hint.gid, hint.addresses)
         assert self._routing is not None
         gid = self._routing.owner(shard, ahead=ahead)
@@ -165,7 +214,7 @@ class Router:
 
     def _caller(self, gid: int, addresses: tuple[str, ...]) -> GroupCaller:
         caller = self._groups.get(gid)
-        if caller is None or not set(addresses) <= set(caller.addresses):
+        if caller is None or (addresses != caller.addresses and not set(addresses) <= set(caller.addresses)):
             caller = self._groups[gid] = GroupCaller(self.rpc, gid, addresses, rng=self.rng)
         return caller
 
@@ -187,24 +236,33 @@ class Router:
         if group.gid != routing.owner(shard, ahead=False) and group.gid == routing.owner(shard, ahead=True):
             self._hints[shard] = Hint(routing.next.num, group.gid, group.addresses)
 
-    def forget(self, shard: int, gid: int) -> None:
-        """The group in a hint is silent. It may have left or died, so forget the hint."""
+    def forget(self, shard: int, served_by: int) -> None:
+        """A group has served the shard. Forget a hint that names another one."""
         known = self._hints.get(shard)
-        if known is not None and known.gid == gid:
+        if known is not None and known.gid != served_by:
             del self._hints[shard]
+
+    def peers(self) -> list[tuple[int, str]]:
+        """The group and the address of each peer that serves shards, as far as they are known."""
+        groups = {} if self._routing is None else dict(self._routing.addresses)
+        groups.update((gid, caller.addresses) for gid, caller in self._groups.items())
+        return [(gid, address) for gid, addresses in groups.items() for address in addresses]
 
 
 class SingleGroupRouter(Router):
     """The router for a single group that is not sharded: it has all keys."""
 
     def __init__(self, group: GroupCaller, rng: Random) -> None:
+        routing = Routing(ShardConfig.initial(1), None, {})
+
         async def query() -> Routing:
-            return Routing(ShardConfig.initial(1), None, {})
+            return routing
 
         super().__init__(group.rpc, query, rng)
+        self._routing = routing
         self._group = group
 
-    def group(self, shard: int, *, ahead: bool) -> GroupCaller:
+    def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller:
         """The only group."""
         return self._group
 
@@ -224,54 +282,108 @@ class GroupFinder:
         self._refusals = 0
         """How often a group refused, or all of its peers were silent. After each, the finder changes between the
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
+        self._turned_at = self._detour_at = inf
+        """When that was last, and when the next detour is due (`DETOUR_S`)."""
+        self._detour = False
+        self._answers: int | None = None
+        """`Router.answers` when this call first needed the controllers."""
 
     async def start(self) -> int:
         """Find the number of the shard. Call this first. It waits for the controllers if the number of shards is not
         known yet."""
         shards = (await self.router.config()).shards
         self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
-        self._why = UNSERVED
         return self.shard
 
     async def group(self) -> GroupCaller:
         """The group to ask now. Waits while nobody is known to serve the shard."""
         while True:
-            found = self.router.group(self.shard, ahead=self._refusals % 2 == 1)
-            if found is None and self._refusals:
-                found = self.router.group(self.shard, ahead=False)
+            ahead = self._refusals % 2 == 1 and not self._detour
+            found = self.router.group(self.shard, ahead=ahead, hinted=not self._detour)
+            if found is None:
+                found = self.router.group(self.shard, ahead=not ahead)
             if found is not None:
                 if self._why == UNSERVED:
-                    self._why = (
-                        f"group {found.gid} has not replied yet, or other calls of this client are before this one"
-                    )
+                    self._why = ""
                 return found
+            self._why = self._why or UNSERVED
+            self._ask(check=True)
             await trio.sleep(RETRY_S)
-            await self.router.refresh()
+
+    async def read(self, method: Method, args: list[Any], late_s: float | None = None, *, urgent: bool) -> Reply:
+        """Ask until the group that serves the shard replies. `late_s` as in `GroupCaller.attempt`. An `urgent` read
+        does not wait for other calls."""
+        attempt_s = ATTEMPT_S
+        while True:
+            group = await self.group()
+            if group.is_crowded and late_s is None and not urgent:
+                await group.wait_turn()
+            attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
+            attempt_s = next_attempt_s(attempt_s, attempt)
+            if attempt.reply is None:
+                await self.silent(group)
+                continue
+            try:
+                reply = decode_reply(attempt.reply, OK_FIELDS[method])
+            except CodecError as error:
+                raise Refused(f"the server replied in another format: {error}") from error
+            if reply.code is not Code.WRONG_GROUP:
+                self.served(group)
+                return reply
+            await self.refused(reply)
 
     async def silent(self, group: GroupCaller) -> None:
-        """A group did not reply. When all its peers were silent, ask the controllers: the group may have left."""
+        """A group did not reply. When all its peers were silent, the controllers are asked: the group may have left."""
         self._failures += 1
         self._why = f"group {group.gid} is silent: {group.why}"
         await trio.sleep(group.pause(self._failures))
-        if self._failures % len(group.addresses) == 0:
-            self._refusals += 1
-            self.router.forget(self.shard, group.gid)
-            await self.router.refresh()
+        if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
+            self._turn()
+            self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
 
-    async def refused(self, hint: Hint) -> None:
-        """The group does not serve the shard. Follow its hint, or ask the controllers."""
+    async def refused(self, reply: Reply) -> None:
+        """The group has replied that it does not serve the shard. Follow its hint, or let the controllers be asked."""
         self._why = f"shard {self.shard} is moving"
+        try:
+            hint = hint_of(reply)
+        except CodecError as error:
+            raise Refused(f"the server replied in another format: {error}") from error
         if self.router.moved(self.shard, hint):
+            self._detour, self._detour_at = False, inf
             return
-        self._refusals += 1
-        await self.router.refresh()
+        self._turn()
+        self._ask(check=True)
         if self._refusals > 1:
             await trio.sleep(RETRY_S * self.router.rng.uniform(0.5, 1.0))
 
+    def _turn(self) -> None:
+        """Turn to the next group that may serve the shard. Usually there is only one."""
+        self._refusals += 1
+        now = self._turned_at = trio.current_time()
+        self._detour = now >= self._detour_at
+        if self._detour or self._detour_at == inf:
+            self._detour_at = inf if self._detour else now + DETOUR_S
+
+    def _ask(self, *, check: bool) -> None:
+        """Let the controllers be asked. With `check`, raise the error if they have refused this call's last query."""
+        if self._answers is None:
+            self._answers = self.router.answers
+        elif check:
+            self.router.check(self._answers)
+        self.router.ask()
+
     def served(self, group: GroupCaller) -> None:
         """The group has served the shard."""
+        if self._detour:
+            self.router.forget(self.shard, group.gid)
         self.router.served(self.shard, group)
 
     def timeout_text(self, deadline_s: float | None) -> str:
         """The error's text at the deadline."""
-        return f"no answer in {deadline_s} s: {self._why or f'the controllers are silent: {self.router.why()}'}"
+        why = self._why
+        if self.shard < 0:
+            why = f"the controllers are silent: {self.router.why()}"
+        elif not why:
+            gid = self.router.owner(self.shard)
+            why = f"group {gid} has not replied yet, or other calls of this client are before this one"
+        return f"no answer in {deadline_s} s: {why}"

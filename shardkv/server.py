@@ -14,7 +14,7 @@ from typing import Any
 import trio
 
 from shardkv.kv_machine import VersionedMachine
-from shardkv.protocol import MAX_PAGE_ROWS, WATCH_S, Code, Method, bad_request, error
+from shardkv.protocol import COMMAND_BYTES_MAX, MAX_PAGE_ROWS, WATCH_S, Code, Method, bad_request, error
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import (
     Applied,
@@ -27,22 +27,19 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
-from shardkv.raftlog.types import MAX_ENTRY_BYTES
 from shardkv.store.failpoints import failpoint
 from shardkv.watches import Waiting, Watch, Watchers
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 WRITES = frozenset((Method.WRITE, Method.MOVE))
-LEADER_READS = frozenset((Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL))
+LEADER_READS = frozenset((Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL, Method.TICK))
 ANYWHERE_READS = frozenset((Method.READ_SHARD, Method.STATUS))
 
 _READS = LEADER_READS | ANYWHERE_READS | {Method.WATCH}
 
 ARGUMENT_BYTES = 1 << 10
 """No argument of a read is longer."""
-COMMAND_BYTES_MAX = MAX_ENTRY_BYTES - 256
-"""The longest command. An entry must have room for it and its numbers."""
 
 # Python 3.11 takes long to find the member of an enum.
 _GET, _TTL, _WATCH, _MOVE = Method.GET, Method.TTL, Method.WATCH, Method.MOVE

@@ -83,6 +83,7 @@ READS: dict[Method, list[Any]] = {
     Method.READ_SHARD: [0, 2, b"", 1000],
     Method.STATUS: [],
     Method.TTL: [b"key"],
+    Method.TICK: [0],
     Method.WATCH: [0, b"", False, 0],
 }
 """The calls that read, each with valid arguments."""

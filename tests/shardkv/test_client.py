@@ -11,10 +11,11 @@ import trio
 import trio.testing
 
 import shardkv
-from shardkv.client import Client, InFlightBytes
+from shardkv.client import Client
 from shardkv.client_session import WINDOW
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.in_flight import InFlightBytes
 from shardkv.protocol import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate

@@ -15,7 +15,7 @@ from shardkv.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, Gro
 from shardkv.kv_machine import KvMachine
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Access, Role, Token
-from shardkv.raftlog.net.base import Request
+from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -193,6 +193,16 @@ async def _unavailable(client: GroupCaller) -> None:
         await client.call(1, [], deadline_s=0.9)
 
 
+def tells_the_tick(sink: RequestSink) -> RequestSink:
+    """A server that answers what a client asks before its first write, and leaves the rest to `sink`."""
+
+    def on_requests(requests: Sequence[Request]) -> None:
+        for request in requests:
+            request.reply([Code.OK, 0]) if request.method == Method.TICK else sink([request])
+
+    return on_requests
+
+
 def test_an_answer_while_another_request_is_out_leaves_open_what_that_one_did() -> None:
     """A refusal is no promise that a write had no effect, if the same write may yet come to another server."""
 
@@ -204,7 +214,7 @@ def test_an_answer_while_another_request_is_out_leaves_open_what_that_one_did() 
                     request.reply([Code.NO_SPACE])
 
         taken: list[Request] = []
-        world._host("server").serve(0, refuse_the_second)
+        world._host("server").serve(0, tells_the_tick(refuse_the_second))
         client = make_group_client(world.net.rpc(world._host("client")), ["server"], rng=world.rng("client"))
         with pytest.raises(Maybe, match="an earlier attempt"):
             await client.put("k", b"v")
@@ -249,7 +259,7 @@ def test_an_answer_after_a_lost_reply_keeps_its_meaning() -> None:
                 taken[-1].reply([Code.NOT_A_NUMBER, "no number", 1])
 
         taken: list[Request] = []
-        world._host("leader").serve(0, answer_the_second)
+        world._host("leader").serve(0, tells_the_tick(answer_the_second))
         with pytest.raises(NotANumber):
             await make_group_client(world.net.rpc(world._host("client")), ["leader"], world.rng("c")).add("key")
 
@@ -269,7 +279,7 @@ async def test_a_write_whose_token_is_removed_on_its_way_may_have_happened(by_cl
         access.grant({})
         server.check_tokens()
 
-    server = TcpServer(bytes(16), 0, 0, take, access=access)
+    server = TcpServer(bytes(16), 0, 0, tells_the_tick(take), access=access)
     async with trio.open_nursery() as nursery, TcpRpcClient(token=TOKEN) as rpc:
         address = "{}:{}".format(*await nursery.start(server.serve, ("127.0.0.1", 0)))
         client, caller = make_group_client(rpc, [address], Random(1)), GroupCaller(rpc, 0, [address], rng=Random(1))

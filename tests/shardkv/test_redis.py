@@ -24,8 +24,9 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from shardkv import redis_commands, redis_connection, redis_server
-from shardkv.client import call_each, find_token
+from shardkv.client import find_token
 from shardkv.errors import Unavailable
+from shardkv.in_flight import call_each
 from shardkv.protocol import MAX_STEPS, Code, DeleteStep, Transact
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.net.tcp_server import ServerLimits
@@ -259,10 +260,10 @@ class OneShard:
         self.written: list[Transact] = []
         self._lasts = lasts
 
-    async def shards(self) -> int:
+    async def _shards(self) -> int:
         return 1
 
-    async def write(self, command: Transact) -> list[Any]:
+    async def _write(self, command: Transact) -> list[Any]:
         if len(self.written) == self._lasts:
             raise Unavailable("no leader")
         self.written.append(command)

@@ -11,6 +11,7 @@ import trio
 from shardkv.client import Client, make_group_client
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.kv_machine import KvMachine
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.sim import NetConditions
@@ -135,7 +136,7 @@ def test_a_write_whose_reply_is_of_another_format_may_have_happened() -> None:
     async def body(world: SimWorld) -> None:
         def answer(requests: Sequence[Request]) -> None:
             for request in requests:
-                request.reply([99, "a code of times to come"])
+                request.reply([Code.OK, 0] if request.method == Method.TICK else [99, "a code of times to come"])
 
         world._host("later").serve(0, answer)
         client = make_group_client(world.net.rpc(world._host("client")), ["later"], rng=world.rng("client"))

@@ -145,6 +145,7 @@ class SimCluster:
                 service=serve,
                 level=level,
             )
+            self.store._controllers = self.store._addresses
 
     def _serve(self, group: SimGroup, peer: int, alive: SimPeer) -> None:
         server = alive.server
@@ -202,6 +203,7 @@ class SimCluster:
                 forming=self._forms_itself,
                 level=self._level,
             )
+            self._groups[gid]._controllers = self.store._addresses
         return self._groups[gid]
 
     def start_group(self, gid: int) -> SimGroup:

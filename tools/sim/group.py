@@ -13,7 +13,7 @@ from shardkv.admin import answer_upgrade
 from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
 from shardkv.errors import leaves
 from shardkv.kv_machine import VersionedMachine
-from shardkv.protocol import NEEDS, Method
+from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.levels import GroupLevel
@@ -131,13 +131,17 @@ class SimPeer:
         self.scope.cancel()
 
 
-def _about_the_group(forming: Formation, upgrade: Callable[[Request], None], sink: RequestSink) -> RequestSink:
+def _about_the_group(
+    forming: Formation, upgrade: Callable[[Request], None], controllers: Callable[[], Sequence[str]], sink: RequestSink
+) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
         elif request.method == Method.PEER_UPGRADE:
             upgrade(request)
+        elif request.method == Method.PEER_INFO:
+            request.reply([int(Code.OK), {"controllers": list(controllers())}])
         else:
             sink(requests)
 
@@ -181,6 +185,8 @@ class SimGroup:
         self._forms_itself = forming
         """Whether each peer creates its own disk, like `serve --new`. Otherwise all disks are created together."""
         self._service = service
+        self._controllers: Sequence[str] = ()
+        """The addresses of the controllers, as its peers tell them."""
         self.names = {i: server_name(gid, i) for i in range(peers)}
         self._membership = Membership(tuple(Member(i, i + 1) for i in range(peers)), level=level)
         self._incarnations = {m.id: m.incarnation for m in self._membership.voters}
@@ -283,7 +289,7 @@ class SimGroup:
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self.names.get)
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
-            sink = _about_the_group(forming, partial(self._upgrade, peer), turn)
+            sink = _about_the_group(forming, partial(self._upgrade, peer), lambda: self._controllers, turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
         else:
             host.serve(self._gid, self._guarded(partial(answer_commands, node), fatal))

@@ -109,6 +109,7 @@ class Liar:
             Method.GET: [b"k0"],
             Method.GET_MANY: [[b"k0", b"k1"]],
             Method.TTL: [rng.choice((b"k0", b"current"))],
+            Method.TICK: [shard],
             Method.WATCH: [shard, rng.choice((b"", b"k0")), rng.random() < 0.3, rng.choice((None, 0, self.number()))],
             Method.SCAN: [shard, b"", None, self.number(), self.number()],
             Method.READ_SHARD: [shard, self.number(), b"", self.number()],

@@ -1,0 +1,125 @@
+"""How much the calls on many keys may have on their way at a time: `get_many`, `put_many` and `scan`."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable
+from math import inf
+from typing import Any, TypeVar
+
+import trio
+
+from shardkv.errors import KvError, Maybe, Unavailable
+
+CALLS_AT_ONCE = 64
+"""How many calls of one `get_many` or `put_many` run at the same time."""
+BYTES_AT_ONCE = 4 << 20
+"""How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group. A
+further call waits, and its deadline starts only when it is sent. The size of a value that is still to be read is
+estimated from earlier ones."""
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+
+class InFlightBytes:
+    """Limits how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call goes
+    ahead whatever its size.
+
+    While the group does not reply, the limit doubles with each call that fails. Otherwise the calls would wait for
+    each other's deadlines, one after another. The calls before it may have no deadline, so a call gives up if none
+    of them ends for the time of its own.
+
+    Invariant: `_taken` is the sum of what the running calls have taken.
+    """
+
+    def __init__(self, most: int) -> None:
+        self._most = self._now_most = most
+        self._taken = 0
+        self._line: OrderedDict[object, trio.Event] = OrderedDict()
+        """What wakes each of the calls that wait."""
+        self._left_at = -inf
+        self._expected = most // CALLS_AT_ONCE
+
+    async def use(self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None) -> T:
+        """Run `call` when there is space for it. The other arguments are those of `enter`."""
+        taken = await self.enter(size, deadline_s)
+        silent = False
+        try:
+            return await call()
+        except (Unavailable, Maybe):
+            silent = True
+            raise
+        finally:
+            self.leave(taken, silent=silent)
+
+    async def enter(self, size: int | None = None, deadline_s: float | None = None) -> int:
+        """Wait for space for `size` bytes; None means that the size is unknown and is estimated. Returns what was
+        taken, for `leave`. Raises `Unavailable` if no call ends for `deadline_s`."""
+        if self._line or self._full(size):
+            await self._wait(size, inf if deadline_s is None else deadline_s)
+        taken = self._expected if size is None else size
+        self._taken += taken
+        return taken
+
+    async def _wait(self, size: int | None, deadline_s: float) -> None:
+        me, began = object(), trio.current_time()
+        self._line[me] = trio.Event()
+        try:
+            while next(iter(self._line)) is not me or self._full(size):
+                until = max(began, self._left_at) + deadline_s
+                if trio.current_time() >= until:
+                    raise Unavailable(
+                        f"no answer in {deadline_s} s: other calls of this client wait for the same group"
+                    )
+                woken = self._line[me] = trio.Event()
+                with trio.move_on_at(until):
+                    await woken.wait()
+        finally:
+            del self._line[me]
+            self._wake()
+
+    def _wake(self) -> None:
+        if self._line:
+            next(iter(self._line.values())).set()
+
+    def _full(self, size: int | None) -> bool:
+        return self._taken > 0 and self._taken + (self._expected if size is None else size) > self._now_most
+
+    def leave(self, taken: int, *, silent: bool = False) -> None:
+        """A call has ended. `silent`: the group did not reply."""
+        self._taken -= taken
+        self._now_most = 2 * self._now_most if silent else self._most
+        if self._line:
+            self._left_at = trio.current_time()
+            self._wake()
+
+    def learn_size(self, size: int) -> None:
+        """A call whose size was unknown has returned this many bytes."""
+        self._expected = max(size, self._expected * 7 // 8)
+
+
+async def call_each(keys: Iterable[A], call: Callable[[A], Awaitable[T]]) -> dict[A, T | KvError]:
+    """Call `call` for every key, `CALLS_AT_ONCE` at a time. Returns the result or the `KvError` for each key, in
+    order. Any other error ends all calls, and is raised as it is."""
+    found: dict[A, Any] = dict.fromkeys(keys)
+    left = iter(list(found))
+    failures: list[Exception] = []
+
+    async def some() -> None:
+        for key in left:
+            await trio.lowlevel.checkpoint()
+            try:
+                found[key] = await call(key)
+            except KvError as error:
+                found[key] = error
+            except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
+                failures.append(error)
+                nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(len(found), CALLS_AT_ONCE)):
+            nursery.start_soon(some)
+    if failures:
+        raise failures[0]
+    return found
