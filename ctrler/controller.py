@@ -227,17 +227,18 @@ class Controller:
         value, version = await self._get(CLEANED, newest=False)
         return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
 
-    async def past(self, num: int) -> PastConfig:
+    async def past(self, num: int, *, newest: bool = True) -> PastConfig:
         """A configuration of the history. Raises `NoKey`."""
         if num == 0:
             return PastConfig(ShardConfig.initial(self.shards), b"", 0, 0)
-        value, _ = await self.store.get(config_key(num))
+        value, _ = await self.store.get(config_key(num), newest=newest)
         return unpack_past(value)
 
     async def history(self, first: int = 1, last: int | None = None) -> list[PastConfig]:
         """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
-        end = (await self.current())[0].num if last is None else last
-        return [await self.past(num) for num in range(max(first, 1), end + 1)]
+        current, _ = await self.current()  # after this read, the peer's own state has all of them
+        end = current.num if last is None else last
+        return [await self.past(num, newest=False) for num in range(max(first, 1), end + 1)]
 
     async def addresses(self, gid: int) -> dict[str, str]:
         """The addresses of a group's peers, by name."""

@@ -82,12 +82,14 @@ WANTED_S = 2 * ATTEMPT_MAX_S
 
 
 REPEATS_MAX = 64
-"""The most requests for one change that wait for its reply. If there are more, the oldest is answered with MAYBE. A
-server stops reading from a client that has too many unanswered requests."""
+"""The most requests for one change that wait for its reply. If there are more, the oldest is answered with MAYBE."""
+
+REPLACED = "another controller leads now; ask again"
 
 
 class QueuedChange:
-    """A change, and all requests that asked for it."""
+    """A change, and all requests that asked for it. They rest while they wait: otherwise they would use up what their
+    token may have unanswered, and the operator could neither ask about the change nor cancel it."""
 
     def __init__(self, request: Request) -> None:
         self.requests: list[Request] = []
@@ -95,9 +97,10 @@ class QueuedChange:
 
     def add(self, request: Request) -> None:
         """The change was asked for again."""
+        request.rest(resting=True)
         self.requests.append(request)
         if len(self.requests) > REPEATS_MAX:
-            self.requests.pop(0).reply(error(Code.MAYBE, "it was asked for again since"))
+            _reply_to_resting(self.requests.pop(0), error(Code.MAYBE, "it was asked for again since"))
         self._asked_at = trio.current_time()
 
     def same(self, request: Request) -> bool:
@@ -112,7 +115,12 @@ class QueuedChange:
     def reply(self, body: list[Any]) -> None:
         """Reply to everybody who asked."""
         for request in self.requests:
-            request.reply(body)
+            _reply_to_resting(request, body)
+
+
+def _reply_to_resting(request: Request, body: list[Any]) -> None:
+    request.rest(resting=False)
+    request.reply(body)
 
 
 def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
@@ -262,10 +270,13 @@ class ControllerService:
         return [*([] if self._running is None else [self._running]), *self._cancelled, *self._queue]
 
     async def _serve(self, request: Request) -> None:
-        """Answer a request that is not a change, also while a change runs."""
+        """Answer a request that is not a change, also while a change runs. It gets a reply even if this peer stops leading:
+        an unanswered request counts against its token for as long as its connection lasts."""
+        reply = error(Code.MAYBE, REPLACED)
         try:
-            request.reply(await self._guarded(partial(self._answer, request)))
+            reply = await self._guarded(partial(self._answer, request))
         finally:
+            request.reply(reply)
             self._serving[request.token] -= 1
 
     async def _answer(self, request: Request) -> list[Any]:
@@ -346,7 +357,7 @@ class ControllerService:
 
     async def _refuse(self, waiting: QueuedChange) -> None:
         """Cancel a change that has not begun. The outcome is recorded, since the client may ask the next leader."""
-        why, reply = "it was cancelled before it began", error(Code.MAYBE, "another controller leads now; ask again")
+        why, reply = "it was cancelled before it began", error(Code.MAYBE, REPLACED)
         self._queue.remove(waiting)
         self._cancelled.append(waiting)
         try:
@@ -410,9 +421,8 @@ class ControllerService:
                 nursery.start_soon(self._lead)
                 while self.group.is_leader():
                     await self.group.role_change()
-                self._knows_store = False
+                self._knows_store, self._tasks = False, None
                 nursery.cancel_scope.cancel()
-            self._tasks = None
 
     def _drop_queue(self) -> None:
         queue, self._queue = self._queue, []
@@ -480,7 +490,7 @@ class ControllerService:
     async def _change(self, waiting: QueuedChange) -> bool:
         """Carry out one change, and reply to everybody who asked. If the work ends early, they are told to ask again.
         Returns False if the change may still be unfinished."""
-        reply = error(Code.MAYBE, "another controller leads now; ask again")
+        reply = error(Code.MAYBE, REPLACED)
         self._running = waiting
         try:
             reply = await self._with_cleanup(partial(self._carry_out, waiting.requests[0]))

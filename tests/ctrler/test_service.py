@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from shardkv.client import make_group_client
+from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
 from shardkv.ctrler.service import SERVING_MAX, QueuedChange, configuration
@@ -15,7 +16,7 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.protocol import Code
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.sim import SimRequest
+from shardkv.raftlog.net.sim import NetConditions, SimRequest
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
@@ -147,8 +148,8 @@ def test_a_change_that_is_asked_for_very_often_keeps_few_requests() -> None:
         def reply(self, body: object) -> None:
             Asked.replies += 1
 
-        def postpone(self, again: object) -> bool:
-            return False
+        def rest(self, *, resting: bool) -> None:
+            pass
 
     async def body(world: SimWorld) -> None:
         waiting = QueuedChange(Asked())
@@ -179,5 +180,68 @@ def test_a_program_that_asks_too_much_does_not_hold_up_the_operator() -> None:
             server.on_requests([SimRequest(Control.HISTORY, [1, None], replies.append, program) for _ in range(100)])
             await trio.sleep(1)
             assert [reply[0] for reply in replies] == [Code.LATER] * (100 - SERVING_MAX) + [Code.OK] * SERVING_MAX
+
+    simulate(body)
+
+
+def test_the_repeats_of_a_waiting_change_do_not_count_against_their_token() -> None:
+    """A port reads no more requests of a token that has too many unanswered ones, not even a cancel."""
+
+    class Counted(SimRequest):
+        unanswered = 0
+
+        def rest(self, *, resting: bool) -> None:
+            Counted.unanswered += -1 if resting else 1
+
+        def reply(self, body: Any) -> None:
+            Counted.unanswered -= 1
+
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=2)
+        cluster.group(2).crash(0)
+        server, operator = cluster.group(0).peers[0].server, world._host("operator")
+        assert server is not None
+        for _ in range(100):
+            Counted.unanswered += 1
+            server.on_requests([Counted(Control.LEAVE, [b"id", [2]], lambda body: None, operator)])
+        await trio.sleep(1)
+        assert Counted.unanswered == 0
+        await cluster.controller_client().cancel(b"id")
+        await trio.sleep(20)
+        assert (await cluster.controller_client().request_state(b"id"))[0] == "cancelled"
+        assert Counted.unanswered == 0
+
+    simulate(body)
+
+
+def test_a_controller_that_stops_leading_answers_all_that_it_was_asked() -> None:
+    async def body(world: SimWorld) -> None:
+        group = (await start_cluster(world, groups=1, replicas=1, shards=1)).group(0)
+        leader = await group.wait_leader()
+        server, replies = group.peers[leader].server, list[Any]()
+        assert server is not None
+        world.net.isolate(group.names[leader])
+        server.on_requests(
+            [SimRequest(Control.STATUS, [], replies.append, world._host(f"operator{n}")) for n in range(20)]
+        )
+        await trio.sleep(10)
+        assert [reply[0] for reply in replies] == [Code.MAYBE] * 20
+
+    simulate(body)
+
+
+def test_a_long_history_is_read_in_pages_with_one_round_among_the_controllers_each(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(api, "HISTORY_PAGE", 8)
+
+    async def body(world: SimWorld) -> None:
+        operator = (await start_cluster(world, groups=2, replicas=1, shards=1)).controller_client()
+        for number in range(11):
+            await operator.move(0, 2 - number % 2)
+        world.net.conditions = NetConditions(delay_s=(0.01, 0.011))
+        began = trio.current_time()
+        assert [past.config.num for past in await operator.history()] == list(range(1, 13))
+        assert trio.current_time() - began < 0.2, "three requests, each with two round trips"
 
     simulate(body)
