@@ -18,8 +18,9 @@ import trio
 from shardkv.errors import KvError
 from shardkv.group_machine import GroupMachine
 from shardkv.raftlog.node import NodeLimits
-from shardkv.raftlog.storage import LOG_TABLES, index_key, read_entries
-from shardkv.raftlog.types import EntryKind
+from shardkv.raftlog.state import Follower
+from shardkv.raftlog.storage import LOG_TABLES, format_of, index_key, read_entries
+from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -28,7 +29,7 @@ from shardkv.store.records import open_record, seal
 from shardkv.store.stamp import KEY as STAMP_KEY
 from shardkv.store.stamp import Stamp
 from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.group import server_name
+from shardkv.tools.sim.group import SimGroup, server_name
 from shardkv.tools.sim.world import SimWorld, simulate
 
 # --- from simulated disks to directories -----------------------------------------------------------------------------
@@ -42,7 +43,7 @@ def write_directories(world: SimWorld, folder: Path) -> list[Path]:
     for (host, kind), disk in sorted(world._disks.items()):
         directory = folder / host
         _, gid, peer = host.split("-")
-        stamp = Stamp(kind, cluster, int(gid), int(peer), incarnation=1)
+        stamp = Stamp(kind, cluster, int(gid), int(peer), incarnation=1, version=format_of(LEVEL))
         LmdbEngine.create(directory / kind, tuple(disk.tables), stamp, lambda txn, disk=disk: _fill(txn, disk))  # type: ignore[misc]
         if directory not in made:
             made.append(directory)
@@ -82,7 +83,7 @@ PEERS = range(3)
 @dataclass(frozen=True, slots=True)
 class Accident:
     """An accident. `play` makes it happen in a running cluster. `damage` changes the directories afterwards. With
-    this `seed`, the same peers win the elections as in docs/what-happened.md."""
+    this `seed`, the same peers win the first elections as in docs/what-happened.md."""
 
     title: str
     play: Callable[[SimWorld, SimCluster], Awaitable[None]]
@@ -137,6 +138,20 @@ def cut(world: SimWorld, name: str) -> None:
     world.net.isolate(name, [other for other in world.net.hosts if other != name])
 
 
+def hold_back(group: SimGroup, peer: int) -> None:
+    """Let another peer win the next election, as docs/what-happened.md tells it."""
+    node = group.peers[peer].node
+    state = node.core.state
+    term = state.term
+
+    async def wait() -> None:
+        while state.term == term and isinstance(state.role, Follower):
+            state.reset_election_timer(node.clock())
+            await trio.sleep(0.05)
+
+    group._world._nursery.start_soon(wait)
+
+
 def stop_all(cluster: SimCluster) -> None:
     """All peers crash at the same time."""
     for group in (cluster.store, *cluster._groups.values()):
@@ -161,6 +176,7 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     others = [peer for peer in PEERS if peer != old]
     backup = {place: disk.copy() for place, disk in world._disks.items() if place[0] in names()}
     cut(world, group.names[old])
+    hold_back(group, others[1])
     await until(lambda: any(peer in group.leaders() for peer in others))
     await puts(cluster, "noon", 8)
     await until(lambda: old not in group.leaders())
@@ -171,6 +187,7 @@ async def lost_vote(world: SimWorld, cluster: SimCluster) -> None:
     group.start(voter)
     world.net.rejoin(group.names[old])
     cut(world, group.names[second])
+    hold_back(group, old)
     await until(lambda: any(peer in group.leaders() for peer in (old, voter)))
     await puts(cluster, "evening", 8)
     stop_all(cluster)
@@ -211,6 +228,7 @@ async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
     for peer in others:
         world.net.block(group.names[old], group.names[peer])
         world.net.block(group.names[peer], group.names[old])
+    hold_back(group, others[1])
     await puts(cluster, "lost", 4, deadline_s=0.1)
     await until(lambda: any(peer in group.leaders() for peer in others))
     await puts(cluster, "evening", 10)

@@ -41,7 +41,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.raftlog.sessions",
-                "            if seq == op.seq:\n                return Replay(reply)",
+                "            if seq == op.seq:\n                return SessionRefusal.EXPIRED if reply == GONE else Replay(reply)",
                 "            pass",
             ),
         ),
