@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from shardkv.embedded import open as open
     from shardkv.embedded import open_sync as open_sync
     from shardkv.errors import KvError as KvError
+    from shardkv.errors import LockHeld as LockHeld
     from shardkv.errors import LockLost as LockLost
     from shardkv.errors import Maybe as Maybe
     from shardkv.errors import NoKey as NoKey
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "Change": "client_watch",
+    "LockHeld": "errors",
     "LockLost": "errors",
     "NotANumber": "errors",
     "SeveralShards": "errors",

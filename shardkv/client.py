@@ -32,7 +32,7 @@ from shardkv import txn
 from shardkv.arguments import key_bytes, row_limit, ttl_ms, value_bytes, version_number
 from shardkv.background import Background, loop
 from shardkv.client_session import ClientSession, Write, encoded, result_of
-from shardkv.client_watch import Change, Watch
+from shardkv.client_watch import Change, Lookouts, Watch
 from shardkv.controller_caller import ControllerCaller
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.group_caller import GroupCaller, after_a_lost_reply
@@ -131,6 +131,7 @@ class Client:
         self._session = ClientSession(router.rng) if sessions else None
         self._resend = resend
         self._is_urgent = False
+        self._lookouts = Lookouts()
 
     def here(self) -> Client:
         """The same client, for tasks that run in its own loop. Their calls do not wait behind the program's: a lock must be
@@ -386,7 +387,8 @@ class Client:
     def lock(self, name: str | bytes, ttl: float, *, deadline_s: float | None = None) -> Lock:
         """A lock that only one client holds at a time: `async with kv.lock("nightly", ttl=30) as lock`. It renews itself. If
         this client ends without releasing it, it is free after `ttl` seconds. Entering the block waits until the lock is
-        free, by default without a deadline."""
+        free, by default without a deadline. At the deadline it raises `LockHeld` if somebody else has the lock, and a plain
+        `Unavailable` if the servers do not answer. A deadline of 0 tries once."""
         return Lock(self, name, ttl, deadline_s)
 
     def watch(self, key: str | bytes | None = None, *, prefix: str | bytes | None = None, after: str = "") -> Watch:

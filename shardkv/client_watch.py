@@ -3,26 +3,49 @@
 The client keeps one request open for each shard. The peer answers it when something has changed (`shardkv.watches`). The
 next request of a shard leaves when the caller has taken all changes, so a slow caller gets only the newest state of each
 key, and nothing piles up.
+
+A peer remembers only the last changes of a shard, of all its keys together. So a watch keeps the version of each key that
+its caller has. If a peer cannot continue at its position, the watch reads the keys of this shard again, and passes on
+what differs. The caller gets a reset only if the watch does not know these versions yet, or if the shard has lost writes.
+
+**The rule**: a request of a watch never raises in the client's loop. The caller gets the error.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Self
+from threading import Lock
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import trio
 
 from shardkv.client_session import result_of
-from shardkv.errors import KvError, NoKey, Refused
-from shardkv.protocol import WATCH_S, Code, Method, rows_of
+from shardkv.errors import Refused, Unavailable
+from shardkv.group_caller import GroupCaller
+from shardkv.protocol import MAX_PAGE_ROWS, OK_FIELDS, WATCH_S, Code, Method, Reply, continues, decode_reply, rows_of
 from shardkv.raftlog.codec import CodecError
+from shardkv.store.records import prefix_stop
 
 if TYPE_CHECKING:
-    from shardkv.client import Client, Scan
+    from shardkv.client import Client, Row, Scan
 
 ASK_AGAIN_S = WATCH_S + 5.0
-"""If there is no answer after this time, the peer is silent, and the next one is asked."""
+"""If there is no answer after this time, the request or its reply is lost."""
+LOOK_S = 0.5
+"""How often a client asks a group who leads, while requests wait there. An election takes about as long."""
+SILENT_S = 2.0
+"""A group that has not said who leads after this time is silent."""
+STEP_S = 10.0
+"""A request that nobody answers ends after this time. It is made again if the caller still waits."""
+REST_S = 0.2
+"""The pause before the keys of a shard are read again, if its peer has continued at no position since the last time."""
+
+_NOWHERE = (1 << 64) - 1
+"""The position of a caller who has only a part of the present state. No peer continues there, so it gives a reset."""
 
 
 class Change(NamedTuple):
@@ -38,13 +61,42 @@ class Change(NamedTuple):
     reset: bool = False
 
 
-class _Ready(NamedTuple):
-    """A change for the caller. When it is taken, the caller knows everything in the shard up to `position`; None if more
-    changes follow."""
+_RESET = Change(b"", None, 0, reset=True)
 
-    change: Change
-    shard: int
-    position: int | None
+
+@dataclass(slots=True)
+class _Pages:
+    """A walk through the watched keys of a shard. `position` is where the shard was before, `unseen` has the caller's keys
+    that no page has shown yet."""
+
+    start: bytes
+    position: int = 0
+    unseen: set[bytes] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _Shard:
+    """What a watch knows of one shard."""
+
+    number: int
+    position: int
+    """Where the next request begins."""
+    versions: dict[bytes, int] = field(default_factory=dict)
+    """The keys that the caller has when it has taken all changes."""
+    is_whole: bool = True
+    """False while `versions` may differ from what the caller has."""
+    learning: _Pages | None = None
+    """A watch that continues an earlier one reads the versions beside its other requests. Meanwhile a removed key has
+    the version 0."""
+    comparing: _Pages | None = None
+    was_read: bool = False
+    """The keys were read after `position`, so the next answer may repeat what the caller has."""
+    is_found: bool = False
+    """The group that the router names has answered last time."""
+    may_wait: bool = False
+    """The next request is a WATCH. Otherwise it is a CHANGES."""
+    waiting: trio.CancelScope = field(default_factory=trio.CancelScope)
+    running: set[Callable[..., Any]] = field(default_factory=set)
 
 
 class Watch:
@@ -54,41 +106,61 @@ class Watch:
     """
 
     def __init__(self, client: Client, prefix: bytes, exact: bool, after: str) -> None:
-        self._run = client._run
+        self._caller = client
         self._client = client.here()
         self._prefix = prefix
         self._exact = exact
-        self._ready: deque[_Ready] = deque()
+        self._stop = prefix + b"\0" if exact else prefix_stop(prefix)
+        self._guard = Lock()
+        """For `_ready` and `_known`. The caller may be in another thread than the client's loop."""
+        self._ready: deque[tuple[Change, dict[int, int]]] = deque()
+        """The changes for the caller, each with what it changes in `_known`."""
         self._known = _positions(after)
-        """Up to where the caller knows each shard. Empty while it gets the present state."""
-        self._asked: dict[int, int] = {}
-        """Where the next request of each shard begins. Empty until the requests begin."""
-        self._polling: set[int] = set()
-        self._round = 0
-        """Counts how often the watch began anew. Answers of earlier rounds are dropped."""
+        """Up to where the caller knows each shard."""
+        self._after = dict(self._known)
+        self._shards: dict[int, _Shard] = {}
+        """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are dropped."""
         self._scan: Scan | None = None
-        self._seen: dict[bytes, int] = {}
-        """The versions of the keys in the present state. The first answer of a shard may repeat them."""
-        self._repeating: set[int] = set()
+        self._row: Row | None = None
+        """The last row of the present state so far. It waits here, because the very last one completes the position."""
         self._arrived = trio.Event()
-        self._failure: KvError | None = None
+        self._failure: Exception | None = None
         self._filling = trio.Lock()
 
     @property
     def position(self) -> str:
         """Where the caller is. Keep it, and give it to `watch(after=...)` to continue there, also in another process."""
-        return "" if self._scan is not None else ",".join(f"{s}:{n}" for s, n in sorted(self._known.items()))
+        with self._guard:
+            return ",".join(f"{shard}:{number}" for shard, number in sorted(self._known.items()))
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Change:
-        if not self._ready:
-            await self._run(self._fill)
-        change, shard, position = self._ready.popleft()
-        if position is not None:
-            self._known[shard] = position
-        return change
+        while True:
+            with self._guard:
+                if self._ready:
+                    change, known = self._ready.popleft()
+                    self._known = known if change.reset else self._known | known
+                    return change
+            await self._caller._run(self._fill)
+
+    # --- in the client's loop ----------------------------------------------------------------------------------------
+
+    @property
+    def _is_answered(self) -> bool:
+        """Whether the watch is in touch with the groups of all its shards."""
+        return bool(self._shards) and all(shard.is_found for shard in self._shards.values())
+
+    def _give(self, changes: Sequence[Change], known: dict[int, int]) -> None:
+        """Pass changes on. The caller is at the positions `known` when it has taken them, and all earlier ones."""
+        with self._guard:
+            self._ready.extend((change, {}) for change in changes)
+            if self._ready:
+                change, before = self._ready.pop()
+                self._ready.append((change, before | known))
+            else:
+                self._known |= known
 
     async def _fill(self) -> None:
         """Wait until there is a change for the caller."""
@@ -97,100 +169,220 @@ class Watch:
                 if self._failure is not None:
                     failure, self._failure = self._failure, None
                     raise failure
-                if not self._asked:
+                if not self._shards:
                     await self._begin()
-                elif self._scan is None or not await self._read_state(self._scan):
-                    self._poll_all()
+                elif self._scan is not None:
+                    await self._read_state(self._scan)
+                else:
                     self._arrived = trio.Event()
+                    for shard in self._shards.values():
+                        self._start(self._follow, shard)
+                        if shard.learning is not None:
+                            self._start(self._learn, shard)
                     await self._arrived.wait()
 
     async def _begin(self) -> None:
         """Find out where to begin. Without a position for each shard, the present state comes first."""
         client = self._client
         count = await client._shards(None)
-        shards = [client._router.shard_of(self._prefix)] if self._exact else list(range(count))
-        if set(self._known) == set(shards):
-            self._asked = dict(self._known)
-            return
-        self._known, asked = {}, {}
-        for shard in shards:
-            reply = await client._read(Method.WATCH, [shard, self._prefix, self._exact, None], shard, None)
-            asked[shard] = int(result_of(reply, uncertain=False))
-        self._asked, self._repeating = asked, set(shards)
-        self._scan = client.scan(prefix=self._prefix, deadline_s=None)
-
-    async def _read_state(self, scan: Scan) -> bool:
-        """Take the next key of the present state. False if there is none left."""
-        if self._exact:
-            try:
-                value, version = await self._client.get(self._prefix, deadline_s=None)
-                self._show(self._prefix, value, version)
-            except NoKey:
-                self._ready.append(_Ready(Change(self._prefix, None, 0), 0, None))
+        numbers = [client._router.shard_of(self._prefix)] if self._exact else list(range(count))
+        if not self._after:
+            self._shards = {
+                n: _Shard(n, await self._present(n, None), was_read=True, is_found=True, may_wait=True) for n in numbers
+            }
+            self._scan = client.scan(start=self._prefix, stop=self._stop, deadline_s=None)
+            if self._exact:
+                self._scan._wanted = {numbers[0]: self._prefix}  # it must not wait for other groups
+        elif set(self._after) == set(numbers) and _NOWHERE not in self._after.values():
+            self._shards = {
+                n: _Shard(n, self._after[n], is_whole=False, learning=_Pages(self._prefix)) for n in numbers
+            }
         else:
-            async for row in scan:
-                self._show(*row)
-                return True
-        self._scan = None
-        self._known = dict(self._asked)
-        return bool(self._ready)
+            self._reset(numbers)
 
-    def _show(self, key: bytes, value: bytes, version: int) -> None:
-        self._seen[key] = version
-        self._ready.append(_Ready(Change(key, value, version), 0, None))
+    def _reset(self, numbers: Sequence[int]) -> None:
+        self._shards, self._after = {}, {}
+        with self._guard:
+            self._ready.clear()
+            self._ready.append((_RESET, dict.fromkeys(numbers, _NOWHERE)))
 
-    # --- the requests that wait ---------------------------------------------------------------------------------------
+    async def _present(self, number: int, deadline_s: float | None) -> int:
+        """The present position of a shard."""
+        args = [number, self._prefix, self._exact, None]
+        reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
+        return int(result_of(reply, uncertain=False))
 
-    def _poll_all(self) -> None:
-        for shard in self._asked:
-            if shard not in self._polling:
-                self._polling.add(shard)
-                self._client._router.rpc.start_soon(partial(self._poll, shard, self._round))
+    async def _read_state(self, scan: Scan) -> None:
+        """Take the next key of the present state."""
+        row = await anext(scan, None)
+        before, self._row = self._row, row
+        changes = [] if before is None else [Change(*before)]
+        if row is None:
+            self._scan = None
+            if self._exact and before is None:
+                changes.append(Change(self._prefix, None, 0))
+            self._give(changes, {number: shard.position for number, shard in self._shards.items()})
+            return
+        self._shards[self._client._router.shard_of(row.key)].versions[row.key] = row.version
+        if changes:
+            self._give(changes, dict.fromkeys(self._shards, _NOWHERE))
 
-    async def _poll(self, shard: int, begun: int) -> None:
-        """One request. Its answer waits here for the caller."""
-        args = [shard, self._prefix, self._exact, self._asked[shard]]
+    # --- the requests of a shard -------------------------------------------------------------------------------------
+
+    def _start(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
+        """Run a step beside the caller, unless it runs already."""
+        if step not in shard.running:
+            shard.running.add(step)
+            self._client._router.rpc.start_soon(partial(self._do, step, shard))
+
+    async def _do(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
         try:
-            reply = await self._client._read(Method.WATCH, args, shard, None, ask_again_s=ASK_AGAIN_S)
-            if begun != self._round:
-                return
-            if reply.code is Code.BEHIND:
-                self._begin_anew()
-                return
-            position = int(result_of(reply, uncertain=False))
-            self._take(shard, position, list(rows_of(reply.fields[1])))
-        except KvError as error:
-            self._failure = error
+            await step(shard)
+        except Unavailable:
+            await trio.sleep(REST_S)
         except CodecError as error:
             self._failure = Refused(f"the server replied in another format: {error}")
+        except Exception as error:  # noqa: BLE001  # tidy: the caller gets it
+            self._failure = error
         finally:
-            if begun == self._round:
-                self._polling.discard(shard)
+            shard.running.discard(step)
             self._arrived.set()
 
-    def _take(self, shard: int, position: int, rows: list[tuple[bytes, bytes | None, int]]) -> None:
-        if shard in self._repeating:
-            rows = [row for row in rows if self._seen.get(row[0], 0) != row[2]]
-            self._repeating.discard(shard)
-            if not self._repeating:
-                self._seen.clear()
-        self._asked[shard] = position
-        for row in rows:
-            self._ready.append(_Ready(Change(*row), shard, None))
-        if rows:
-            self._ready[-1] = self._ready[-1]._replace(position=position)
-        else:
-            self._known[shard] = position
+    def _is_current(self, shard: _Shard) -> bool:
+        return self._shards.get(shard.number) is shard
 
-    def _begin_anew(self) -> None:
-        self._round += 1
-        self._polling, self._asked, self._known = set(), {}, {}
-        self._ready.clear()
-        self._ready.append(_Ready(Change(b"", None, 0, reset=True), 0, None))
+    async def _follow(self, shard: _Shard) -> None:
+        """Get the next changes."""
+        if shard.comparing is not None:
+            await self._compare(shard, shard.comparing)
+            return
+        reply = await (self._wait(shard) if shard.may_wait else self._ask(shard))
+        if reply is None or not self._is_current(shard):
+            return
+        if reply.code is not Code.BEHIND:
+            self._take(shard, int(result_of(reply, uncertain=False)), list(rows_of(reply.fields[1])))
+            if not (shard.may_wait or reply.fields[1]):
+                await trio.sleep(REST_S)
+        elif shard.is_whole and continues(shard.position, reply.fields[0]):
+            shard.comparing = _Pages(self._prefix, reply.fields[0], set(shard.versions))
+            await trio.sleep(REST_S if shard.was_read else 0)
+        else:
+            self._reset(list(self._shards))
+
+    async def _ask(self, shard: _Shard) -> Reply | None:
+        """Find the group as every call does, and ask for the changes so far. None if the peer is too old for that."""
+        has_learned = shard.learning is None
+        args = [shard.number, self._prefix, self._exact, shard.position]
+        reply = await self._client._read(Method.CHANGES, args, shard.number, STEP_S)
+        if reply.code in (Code.BAD_REQUEST, Code.DENIED):
+            await self._present(shard.number, STEP_S)
+            shard.is_found = shard.may_wait = True
+            return None
+        if has_learned and reply.code is Code.OK and reply.fields[2]:
+            shard.is_whole = True
+        shard.is_found, shard.may_wait = True, shard.is_whole or shard.learning is not None
+        return reply
+
+    async def _wait(self, shard: _Shard) -> Reply | None:
+        """Wait at the leader for a change. None if it does not answer, or does not serve the shard."""
+        args = [shard.number, self._prefix, self._exact, shard.position]
+        group = self._client._router.group(shard.number, ahead=False)
+        if group is not None:
+            with self._client._lookouts.waiting_at(group) as shard.waiting:
+                attempt = await group.attempt(Method.WATCH, args, ASK_AGAIN_S, late_s=LOOK_S)
+                if attempt.reply is not None and attempt.reply[:1] != [Code.WRONG_GROUP]:
+                    return decode_reply(attempt.reply, OK_FIELDS[Method.WATCH])
+        shard.is_found = shard.may_wait = False
+        return None
+
+    def _take(self, shard: _Shard, position: int, rows: list[tuple[bytes, bytes | None, int]]) -> None:
+        versions = shard.versions
+        changes = [Change(*row) for row in rows if not shard.was_read or versions.get(row[0], 0) != row[2]]
+        for key, _, version, _ in changes:
+            if version or shard.learning is not None:
+                versions[key] = version
+            else:
+                versions.pop(key, None)
+        shard.position, shard.was_read = position, False
+        self._give(changes, {shard.number: position})
+
+    async def _page(self, shard: _Shard, pages: _Pages) -> tuple[list[Row], bool]:
+        """The next rows of a walk, and whether they are the last."""
+        rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, STEP_S)
+        pages.start = after or pages.start
+        return rows, after is None
+
+    async def _compare(self, shard: _Shard, pages: _Pages) -> None:
+        """Pass on how the next page differs from what the caller has."""
+        rows, is_last = await self._page(shard, pages)
+        if not self._is_current(shard):
+            return
+        changes = [Change(*row) for row in rows if shard.versions.get(row.key) != row.version]
+        shard.versions.update((change.key, change.version) for change in changes)
+        pages.unseen.difference_update(row.key for row in rows)
+        if is_last:
+            for key in sorted(pages.unseen):
+                del shard.versions[key]
+                changes.append(Change(key, None, 0))
+            shard.position, shard.comparing, shard.was_read = pages.position, None, True
+        self._give(changes, {shard.number: shard.position})
+
+    async def _learn(self, shard: _Shard) -> None:
+        """Note the versions of the next page. A key has this version in the caller's copy, too, unless it has changed since
+        the watch began. Then `_take` has the last word."""
+        assert shard.learning is not None
+        rows, is_last = await self._page(shard, shard.learning)
+        for row in rows:
+            shard.versions.setdefault(row.key, row.version)
+        if is_last:
+            shard.versions = {key: version for key, version in shard.versions.items() if version}
+            shard.learning, shard.may_wait = None, False
+            shard.waiting.cancel()
 
 
 def _positions(after: str) -> dict[int, int]:
-    try:
-        return {int(shard): int(number) for shard, number in (item.split(":") for item in after.split(",") if after)}
-    except ValueError:
-        raise ValueError(f"not the position of a watch: {after!r:.60}") from None
+    with suppress(ValueError):
+        found = {int(shard): int(number) for shard, number in (item.split(":") for item in after.split(",") if after)}
+        if all(0 <= number <= _NOWHERE for number in found.values()):
+            return found
+    raise ValueError(f"not the position of a watch: {after!r:.60}")
+
+
+class Lookouts:
+    """Ends the requests of a client that wait at a peer which does not lead. Nobody would answer them if its machine is
+    gone. One task for each group asks who leads, however many requests wait there."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[GroupCaller, dict[trio.CancelScope, str]] = {}
+        """For each group that has a task: the requests, and where each was sent."""
+
+    @contextmanager
+    def waiting_at(self, group: GroupCaller) -> Iterator[trio.CancelScope]:
+        """For a block that makes one attempt. It is cancelled if another peer leads, or if the group is silent."""
+        if group not in self._waiting:
+            self._waiting[group] = {}
+            group.rpc.start_soon(partial(self._look, group))
+        waiting = self._waiting[group]
+        with trio.CancelScope() as scope:
+            waiting[scope] = group.likely_leader
+            try:
+                yield scope
+            finally:
+                del waiting[scope]
+
+    async def _look(self, group: GroupCaller) -> None:
+        waiting = self._waiting[group]
+        try:
+            await trio.sleep(LOOK_S)
+            while waiting:
+                try:
+                    await group.call(Method.TTL, [b""], deadline_s=SILENT_S)  # only a leader replies, with a few bytes
+                    leader = group.likely_leader
+                except Exception:  # noqa: BLE001  # tidy: the next request of each watch meets it, too
+                    leader = None
+                for scope, peer in list(waiting.items()):
+                    if peer != leader:
+                        scope.cancel()
+                await trio.sleep(LOOK_S)
+        finally:
+            del self._waiting[group]

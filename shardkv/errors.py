@@ -31,6 +31,11 @@ class Unavailable(KvError):
     """The call had no effect: nobody answered in time, or the servers cannot take it now. Try again."""
 
 
+class LockHeld(Unavailable):
+    """Somebody else still held the lock at the deadline. If the servers did not answer, the error is a plain
+    `Unavailable`."""
+
+
 class Refused(KvError):
     """The call is wrong: for example, the value is too large. Do not repeat it."""
 

@@ -265,7 +265,7 @@ class VersionedMachine:
     def _tell(self, shard: int, contents: versioned.Contents, count: int) -> None:
         """Wake the requests that wait for the last `count` changes."""
         if self.watchers is not None and self.watchers.waiting:
-            self.watchers.changed(shard, contents.recent.newest(count))
+            self.watchers.changed(shard, contents.recent.newest(count), contents.changes)
 
     def grows(self, command: bytes) -> bool:
         """See `StateMachine.grows`. False for deletes and for most commands that move shards. The second byte of a
@@ -333,6 +333,8 @@ class VersionedMachine:
                     _, record, scope = self._place(txn, self.checked_shard(txn, *array(args, 1)))
                     tick = sessions.counters(txn, scope).tick
                     return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
+                case Method.CHANGES:
+                    return self.changes(txn, *array(args, 4))
                 case Method.STATUS:
                     array(args, 0)
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]
@@ -393,6 +395,14 @@ class VersionedMachine:
             if size > MAX_PAGE_BYTES or len(rows) == MAX_PAGE_ROWS:
                 return [int(Code.OK), number, rows]
         return [int(Code.OK), record.changes, rows]
+
+    def changes(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any) -> list[Any]:
+        """The reply to CHANGES. Raises `CodecError`."""
+        reply = self.watch(txn, shard, prefix, exact, after)
+        if reply[0] == Code.OK:
+            _, record, scope = self._place(txn, shard)
+            reply.append(reply[1] == record.changes and not versioned.has_expired_rows(txn, scope, record.time_ms))
+        return reply
 
     def get_many(self, txn: ReadTxn, keys: Any) -> list[Any]:
         """The reply to GET_MANY. Raises `CodecError`."""

@@ -19,12 +19,15 @@ and their fields. The fields of an OK reply depend on the method:
     TTL           [key]                                          [ms until the key expires | null]
     TICK          [shard]                                        [the shard's tick]
     WATCH         [shard, prefix, exact, after | null]           [position, [[key, value | null, version] ...]]
+    CHANGES       as WATCH                                       as WATCH, and [complete]
 
 * SCAN returns the rows with start <= key < stop. After a page that ends with key k, the next one starts at k +
   b"\\0". A row with the value null is only such a key k: it has expired.
 * WATCH returns the newest state of the keys that changed after position `after`, in the order of their last changes.
   The value of a removed key is null. If nothing has changed, the reply comes later, with no keys after `WATCH_S` at
   the latest. Without `after`, it returns the present position at once. BEHIND means that the position is too old.
+* CHANGES is a WATCH that does not wait. `complete` says that no key is left for the next page, and that no key of the
+  shard has expired without a change for it. Peers before 0.2.0 refuse this method.
 * In WRITE, `client` 0 means that there is no session. MOVE is always sent without one. `seq`,
   `acked_below` and `as_of` belong to the client's session on the shard (`shardkv.raftlog.sessions`).
 * `shardkv.admin` describes the calls about a peer, `shardkv.ctrler.api` the calls of the controllers.
@@ -124,6 +127,7 @@ class Method(IntEnum):
     """Like WRITE, for the commands that move shards. It needs another role."""
     TTL = 8
     WATCH = 9
+    CHANGES = 10
     TICK = 12
     PEER_INFO = 64
     PEER_STATUS = 65
@@ -138,7 +142,7 @@ class Method(IntEnum):
 
 NEEDS: dict[int, Role] = {
     **dict.fromkeys((Method.GET, Method.GET_MANY, Method.SCAN, Method.STATUS), Role.READ),
-    **dict.fromkeys((Method.TTL, Method.WATCH, Method.TICK), Role.READ),
+    **dict.fromkeys((Method.TTL, Method.WATCH, Method.CHANGES, Method.TICK), Role.READ),
     **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS), Role.READ),
     Method.WRITE: Role.WRITE,
     **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS, Method.PEER_UPGRADE), Role.PEER),
@@ -314,6 +318,11 @@ _TICK_BITS = 40
 def first_count(num: int) -> int:
     """A number above all ticks and change numbers that a shard can have reached before configuration `num`."""
     return 0 if num == 1 else num << _TICK_BITS
+
+
+def continues(before: int, after: int) -> bool:
+    """Whether a shard has come from one change number to the other by ordinary changes, without `first_count`."""
+    return before <= after and before >> _TICK_BITS == after >> _TICK_BITS
 
 
 def summary_without_source(num: int) -> Summary:
@@ -805,6 +814,7 @@ OK_FIELDS: dict[Method, int] = {
     Method.TTL: 1,
     Method.TICK: 1,
     Method.WATCH: 2,
+    Method.CHANGES: 3,
 }
 """How many fields the OK reply of each call has. For WRITE see `ok_fields`."""
 

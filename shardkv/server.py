@@ -33,7 +33,7 @@ from shardkv.watches import Waiting, Watch, Watchers
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 WRITES = frozenset((Method.WRITE, Method.MOVE))
-LEADER_READS = frozenset((Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL, Method.TICK))
+LEADER_READS = frozenset((Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL, Method.TICK, Method.CHANGES))
 ANYWHERE_READS = frozenset((Method.READ_SHARD, Method.STATUS))
 
 _READS = LEADER_READS | ANYWHERE_READS | {Method.WATCH}
@@ -142,21 +142,27 @@ class GroupServer:
         def answer(found: Any) -> None:
             if type(found) is not list:
                 request.reply(self._not_read(found))
+            elif found[0] == Code.WRONG_GROUP and args[3] != request.args[3]:
+                request.reply([int(Code.OK), args[3], []])  # the next group knows no earlier position
             elif found[0] != Code.OK or found[2] or args[3] is None:
                 request.reply(found)
             else:
                 shard, prefix, exact, _ = args
                 end = until or trio.current_time() + WATCH_S
 
-                def again() -> None:
+                def again(reached: int) -> None:
                     request.rest(resting=False)
-                    self._watch(request, found[1], end)
+                    self._watch(request, max(found[1], reached), end)
 
-                def over() -> None:
+                def over(reached: int) -> None:
                     request.rest(resting=False)
-                    request.reply(found if self.group.is_leader() else self.not_leader(self.group.leader()))
+                    reached = max(found[1], reached)
+                    if self.group.is_leader() or reached != request.args[3]:
+                        request.reply([int(Code.OK), reached, []])
+                    else:
+                        request.reply(self.not_leader(self.group.leader()))
 
-                if self.watchers.add(Watch(shard, prefix, exact), Waiting(request.token, end, again, over)):
+                if self.watchers.add(Watch(shard, prefix, exact), Waiting(request.token, end, again, over), found[1]):
                     request.rest(resting=True)
                 else:
                     request.reply(error(Code.LATER))

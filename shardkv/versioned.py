@@ -515,6 +515,11 @@ def rows_from(txn: ReadTxn, scope: bytes, start: bytes, end: bytes | None) -> It
         yield key[SCOPE_BYTES:], payload
 
 
+def has_expired_rows(txn: ReadTxn, scope: bytes, time_ms: int) -> bool:
+    """Whether a row has expired at `time_ms`, and is not removed yet."""
+    return txn.last(EXPIRY, scope, scope + u64(time_ms + 1)) is not None
+
+
 def last_key(txn: ReadTxn, scope: bytes) -> bytes | None:
     """The last key of the scope, None if it has no rows."""
     found = txn.last(ROWS, scope, prefix_stop(scope))

@@ -7,7 +7,8 @@ request waits.
 `RecentKeys` remembers which keys changed last. It is not a part of the state: each peer collects it while it applies the
 log, so the next leader usually has it, too. A client whose position is older must read the keys again.
 
-`Watchers` are the requests that wait. They cost nothing until one of their keys changes.
+`Watchers` are the requests that wait. They cost nothing until one of their keys changes. Changes of other keys move their
+position, so a request that waits never falls behind.
 """
 
 from __future__ import annotations
@@ -45,11 +46,13 @@ class RecentKeys:
         return self._changes[-1][0] if self._changes else self._begin
 
     def newest(self, count: int) -> list[bytes]:
-        """The keys of the last `count` changes, as far as they are known."""
-        return [key for _, key in islice(reversed(self._changes), count)]
+        """The keys of the last `count` changes, as far as they are known, in order."""
+        return [key for _, key in islice(reversed(self._changes), count)][::-1]
 
     def between(self, position: int, upto: int) -> list[tuple[int, bytes]] | None:
         """The changes after `position`, up to number `upto`, in order. None if some of them are not known."""
+        if position == upto:
+            return []
         found = tuple(self._changes)  # at once, because another thread may add
         first = found[0][0] - 1 if found else self._begin
         if not first <= position <= upto <= (found[-1][0] if found else self._begin):
@@ -71,12 +74,13 @@ class Watch(NamedTuple):
 
 class Waiting(NamedTuple):
     """A request that waits for a change, until `until`. `again` is called when there is one, `end` when it has waited long
-    enough or this peer does not lead any more. `token` is the id of its sender's token."""
+    enough or this peer does not lead any more. Both get a position up to which none of its keys has changed. `token` is the
+    id of its sender's token."""
 
     token: bytes
     until: float
-    again: Callable[[], None]
-    end: Callable[[], None]
+    again: Callable[[int], None]
+    end: Callable[[int], None]
 
 
 WAITING_MAX = 40_000
@@ -100,17 +104,21 @@ class Watchers:
         """The requests for each watch, by number."""
         self._lengths: dict[int, Counter[int]] = {}
         """By shard: how many watches have a prefix of each length."""
+        self._watches: Counter[int] = Counter()
+        """By shard: how many watches there are."""
+        self._told: dict[int, int] = {}
+        """By shard that has watches: up to this number, each change has woken the requests that watch its key."""
         self._queue: list[tuple[float, int, Watch]] = []
         """A heap of all requests, by when they end. Some of them are answered already."""
-        self._woken: deque[Waiting] = deque()
+        self._woken: deque[tuple[Waiting, int]] = deque()
         self._number = 0
         self._counts: Counter[bytes] = Counter()
         """How many requests wait, by token."""
         self._filled = trio.Event()
         self._rung = trio.Event()
 
-    def add(self, watch: Watch, request: Waiting) -> bool:
-        """Let a request wait. False if there are too many."""
+    def add(self, watch: Watch, request: Waiting, position: int) -> bool:
+        """Let a request wait that has just read the shard at this position. False if there are too many."""
         if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
             return False
         if not watch.exact and len(watch.prefix) > LENGTHS_MAX:
@@ -119,8 +127,10 @@ class Watchers:
                 watch = watch._replace(prefix=watch.prefix[: len(watch.prefix) // 16 * 16])
         self._number += 1
         self._counts[request.token] += 1
+        self._told[watch.shard] = min(self._told.get(watch.shard, position), position)
         if watch not in self.waiting:
             self.waiting[watch] = {}
+            self._watches[watch.shard] += 1
             if not watch.exact:
                 self._lengths.setdefault(watch.shard, Counter())[len(watch.prefix)] += 1
         self.waiting[watch][self._number] = request
@@ -128,13 +138,20 @@ class Watchers:
         self._filled.set()
         return True
 
-    def changed(self, shard: int, keys: Sequence[bytes]) -> None:
-        """Keys have changed: wake the requests that watch them."""
-        for key in keys if self.waiting else ():
+    def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
+        """Keys have changed, in this order: wake the requests that watch them. `last` is the number of the last change."""
+        told = self._told
+        if shard in told and told[shard] < last - len(keys):  # a snapshot has brought the changes in between
+            self.look_again(shard)
+        for number, key in enumerate(keys, last - len(keys) + 1):
+            if shard not in told:
+                return
             self._wake(Watch(shard, key, exact=True))
             for length in tuple(self._lengths.get(shard, ())):
                 if length <= len(key) and (shard, key[:length], False) in self.waiting:  # faster than a `Watch`
                     self._wake(Watch(shard, key[:length], exact=False))
+            if shard in told and told[shard] < number:
+                told[shard] = number
 
     def look_again(self, shard: int) -> None:
         """The shard was frozen, installed or removed: wake all its requests."""
@@ -142,14 +159,16 @@ class Watchers:
             self._wake(watch)
 
     def _wake(self, watch: Watch) -> None:
-        if found := self._take(watch):
-            self._woken.extend(found.values())
+        if watch in self.waiting:
+            position = self._told[watch.shard]
+            self._woken.extend((request, position) for request in self._take(watch).values())
             self._rung.set()
 
     def _take(self, watch: Watch) -> dict[int, Waiting]:
-        found = self.waiting.pop(watch, None)
-        if found is None:
-            return {}
+        found = self.waiting.pop(watch)
+        self._watches[watch.shard] -= 1
+        if not self._watches[watch.shard]:
+            del self._told[watch.shard]
         self._counts.subtract(request.token for request in found.values())
         if not watch.exact:
             lengths = self._lengths[watch.shard]
@@ -170,7 +189,8 @@ class Watchers:
             self._rung = trio.Event()
             while self._woken:
                 for _ in range(min(SLICE, len(self._woken))):
-                    self._woken.popleft().again()
+                    request, position = self._woken.popleft()
+                    request.again(position)
                 await trio.lowlevel.checkpoint()
 
     async def _end_late(self) -> None:
@@ -187,9 +207,10 @@ class Watchers:
                 waiting = self.waiting.get(watch, {}).pop(number, None)
                 if waiting is not None:
                     self._counts[waiting.token] -= 1
+                    position = self._told[watch.shard]
                     if not self.waiting[watch]:
                         self._take(watch)
-                    waiting.end()
+                    waiting.end(position)
 
 
 class ChangesElsewhere:
@@ -198,16 +219,16 @@ class ChangesElsewhere:
     waiting = True
 
     def __init__(self) -> None:
-        self._told: list[tuple[int, Sequence[bytes]]] = []
+        self._told: list[tuple[int, Sequence[bytes], int]] = []
 
-    def changed(self, shard: int, keys: Sequence[bytes]) -> None:
+    def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
         """See `Watchers.changed`."""
-        self._told.append((shard, keys))
+        self._told.append((shard, keys, last))
 
     def look_again(self, shard: int) -> None:
         """Nothing to tell: a kvsrv has no shards that move."""
 
     def tell(self, watchers: Watchers) -> None:
         """Tell them now."""
-        for shard, keys in self._told:
-            watchers.changed(shard, keys)
+        for shard, keys, last in self._told:
+            watchers.changed(shard, keys, last)

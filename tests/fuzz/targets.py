@@ -85,6 +85,7 @@ READS: dict[Method, list[Any]] = {
     Method.TTL: [b"key"],
     Method.TICK: [0],
     Method.WATCH: [0, b"", False, 0],
+    Method.CHANGES: [0, b"", False, 0],
 }
 """The calls that read, each with valid arguments."""
 TRANSACTION = Transact(

@@ -227,8 +227,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.lock",
-                "                    when=[txn.check(self._key, version=0)],",
-                "                    when=[],",
+                "            when=[txn.check(self._key, version=0)],",
+                "            when=[],",
             ),
         ),
     ),

@@ -266,11 +266,11 @@ def test_large_values_are_not_kept_while_their_gets_wait_for_a_majority() -> Non
 def test_one_token_cannot_take_all_places_for_watches() -> None:
     async def body(world: SimWorld) -> None:
         watchers, watch = Watchers((await leading(world, NodeLimits())).node), Watch(0, b"k", exact=True)
-        greedy = Waiting(b"greedy", 99.0, lambda: None, lambda: None)
-        assert sum(watchers.add(watch, greedy) for _ in range(WAITING_MAX)) == WAITING_MAX // 2
-        assert watchers.add(watch, greedy._replace(token=b"modest"))
-        watchers.changed(0, [b"k"])
-        assert watchers.add(watch, greedy)
+        greedy = Waiting(b"greedy", 99.0, lambda _: None, lambda _: None)
+        assert sum(watchers.add(watch, greedy, 0) for _ in range(WAITING_MAX)) == WAITING_MAX // 2
+        assert watchers.add(watch, greedy._replace(token=b"modest"), 0)
+        watchers.changed(0, [b"k"], 1)
+        assert watchers.add(watch, greedy, 1)
 
     simulate(body)
 
@@ -279,10 +279,10 @@ def test_prefixes_of_many_lengths_cost_few_lookups_and_are_all_woken() -> None:
     async def body(world: SimWorld) -> None:
         watchers = Watchers((await leading(world, NodeLimits())).node)
         for length in reversed(range(400)):
-            watchers.add(Watch(0, b"k" * length, exact=False), Waiting(b"", 99.0, lambda: None, lambda: None))
+            watchers.add(Watch(0, b"k" * length, exact=False), Waiting(b"", 99.0, lambda _: None, lambda _: None), 0)
         lengths = {len(watch.prefix) for watch in watchers.waiting}
         assert len(lengths) < 90 and lengths >= set(range(33))
-        watchers.changed(0, [b"k" * 400])
+        watchers.changed(0, [b"k" * 400], 1)
         assert not watchers.waiting
 
     simulate(body)
@@ -294,8 +294,8 @@ def test_a_watch_that_waits_again_ends_at_its_own_time() -> None:
         assert server is not None
         ended: list[int] = []
         for seconds in (20, 3):
-            request = Waiting(b"", trio.current_time() + seconds, lambda: None, partial(ended.append, seconds))
-            server.watchers.add(Watch(0, b"k", exact=True), request)
+            request = Waiting(b"", trio.current_time() + seconds, lambda _: None, ended.append)
+            server.watchers.add(Watch(seconds, b"k", exact=True), request, seconds)
             await trio.sleep(5)
         assert ended == [3]
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from shardkv.client import Client
 
 TRY_S = 1.0
-"""The shortest time to wait for a lock: the cluster must have time to answer."""
+"""The shortest time to wait for a lock, unless it is tried only once: the cluster must have time to answer."""
 GRACE = 1 / 12
 """When the lock is lost, the command has this part of the lock's time to end. Then it is killed, just before somebody
 else can get the lock (`shardkv.lock.SURE`)."""
@@ -53,7 +53,8 @@ _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of prctl(2)
     "--wait",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="Give up if the lock is not free after this time, but not before one second.  [default: wait for ever]",
+    help="Give up if the lock is not free after this time, but not before one second. With 0, try once.  "
+    "[default: wait for ever]",
 )
 @place_options
 @json_option
@@ -86,7 +87,7 @@ def lock(
         fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", USAGE)
 
     async def work(kv: Client) -> int:
-        held = kv.lock(raw(name), ttl, deadline_s=None if wait is None else max(wait, TRY_S))
+        held = kv.lock(raw(name), ttl, deadline_s=max(wait, TRY_S) if wait else wait)
         code = None
         try:
             async with held:
@@ -95,6 +96,7 @@ def lock(
         except LockLost:
             if code is None:
                 fail(f"the lock {name!r} was lost, so the command was ended", UNREACHABLE)
+            warn(f"the lock {name!r} was lost when the command ended")
         assert code is not None
         if as_json:
             click.echo(json.dumps({"name": name, "token": token, "exit_code": code}), err=True)
