@@ -6,13 +6,10 @@ that file. The other Python programs are on the pages of `ELSEWHERE`, whose test
 
 from __future__ import annotations
 
-import ast
-import builtins
 import re
 import shlex
 import shutil
 from collections.abc import Iterator, Sequence
-from importlib import import_module
 from itertools import islice
 from pathlib import Path
 
@@ -191,21 +188,6 @@ def anchors(page: Path) -> set[str]:
     """The names of a page's sections, as GitHub makes them."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
-
-
-def test_the_first_changes_fit_the_code() -> None:
-    """Every name that a change in CONTRIBUTING.md uses is in the file that it is for, or in the change."""
-    changes = re.findall(r"```python\n# (\S+)\.py\n(.*?)```", (ROOT / "CONTRIBUTING.md").read_text(), re.DOTALL)
-    assert len(changes) == 5
-    new: set[str] = set()
-    for file, change in changes:
-        nodes = list(ast.walk(ast.parse(change)))
-        new |= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.ClassDef | ast.AsyncFunctionDef)}
-        new |= {node.arg for node in nodes if isinstance(node, ast.arg)}
-        new |= {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-        module = import_module("shardkv." + file.removeprefix("shardkv/").replace("/", "."))
-        missing = {node.id for node in nodes if isinstance(node, ast.Name)} - new - {*vars(module), *vars(builtins)}
-        assert not missing, f"{file}.py has no {missing}"
 
 
 def test_the_api_page_has_every_name_of_the_client() -> None:

@@ -1,0 +1,119 @@
+"""The first changes of CONTRIBUTING.md are made in a copy of the code, where their comments say, and then they are used."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+
+from tests.tidy_rules import LINKED
+
+ROOT = Path(__file__).parents[1]
+PAGE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+
+NOTHING_LOST = """
+import shardkv
+from pathlib import Path
+from typing import get_args
+from shardkv import protocol, versioned
+assert Path(shardkv.__file__).is_relative_to(Path.cwd())
+assert len(protocol.Tag) == len(protocol.Tag.__members__), "two commands have one tag"
+assert set(get_args(protocol.KeyCommand)) == set(versioned.APPLY), "KeyCommand has lost a command"
+"""
+
+USE = """
+import trio
+from click.testing import CliRunner
+from shardkv import txn
+from shardkv.testing import ProcessCluster
+from shardkv.tools.cli.main import cli
+from shardkv.tools.swarm import faults
+
+async def main():
+    async with ProcessCluster(Path("data"), ctrl_peers=1, groups=1, replicas=1) as cluster, cluster.client() as kv:
+        version = await kv.put("k", b"1")
+        assert await kv.touch("k") == version + 1
+        assert await kv.get("k") == (b"1", version + 1)
+        assert (await kv.txn(txn.add("k", 2))).results == [3]
+        try:
+            await kv.touch("missing")
+        except shardkv.NoKey:
+            await cluster.stop("server-1-0")
+        else:
+            raise AssertionError("a missing key was touched")
+
+trio.run(main)
+for line, word in (("log", "touch"), ("history k", "touch"), ("votes", "vote for peer 0")):
+    verb, *more = line.split()
+    done = CliRunner().invoke(cli, ["inspect", verb, "data/server-1-0", *more], catch_exceptions=False)
+    assert done.exit_code == 0 and word in done.output, done.output
+assert "pause a group" in faults.FAULTS
+"""
+
+
+def changed(text: str, statement: str) -> str:
+    """A module with one more statement, at the place that the comment in its first line names."""
+    comment = statement.splitlines()[0].partition("  # ")[2]
+    lines, body = text.splitlines(), ast.parse(text).body
+
+    def named(name: str) -> ast.stmt:
+        (found,) = (node for node in body if re.match(rf"(class |def )?{name}\b", lines[node.lineno - 1]))
+        return found
+
+    match comment.split():
+        case []:
+            lines.append(statement)
+        case ["a", "new", "import"]:
+            lines.insert([node for node in body if isinstance(node, ast.ImportFrom)][-1].end_lineno, statement)
+        case ["a", "new", "line", "in", name] | ["a", "method", "of", name]:
+            lines.insert(named(name).end_lineno, indent(statement, "    "))
+        case ["a", "new", "item", "in", name]:
+            lines.insert(named(name).end_lineno - 1, statement.partition("  # ")[0] + ",")
+        case ["after", name]:
+            lines.insert(named(name).end_lineno, statement)
+        case ["instead", "of", "the", "old", "one"]:
+            old = named(re.search(r"\w+(?=\(| =)", statement)[0])
+            lines[old.lineno - 1 : old.end_lineno] = [statement]
+        case _:
+            raise AssertionError(f"where is {comment!r}?")
+    return "\n".join([*lines, ""])
+
+
+def follow(page: str, folder: Path, program: str) -> subprocess.CompletedProcess[str]:
+    """Make the page's changes in a copy of the package, and run a program with it."""
+    shutil.copytree(ROOT / "shardkv", folder / "shardkv", ignore=shutil.ignore_patterns("*.so", *LINKED))
+    for name in LINKED:
+        shutil.copytree(ROOT / name, folder / "shardkv" / name, ignore=shutil.ignore_patterns("*.so"))
+    changes = re.findall(r"```python\n# (\S+\.py)\n(.*?)```", page, re.DOTALL)
+    assert len(changes) == page.count("```python")
+    for name, change in changes:
+        file = folder / "shardkv" / name.removeprefix("shardkv/")
+        for node in ast.parse(change).body:
+            first = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+            file.write_text(changed(file.read_text(), "\n".join(change.splitlines()[first - 1 : node.end_lineno])))
+    ((name, section, item),) = re.findall(r'in `SECTIONS` in `(\S+)`, in the section (".*"):\n`(.*)`', page)
+    file = folder / "shardkv" / name
+    file.write_text(file.read_text().replace(f"{section}: {{", f"{section}: {{{item}"))
+    variables = {**os.environ, "PYTHONPATH": str(folder)}
+    return subprocess.run([sys.executable, "-c", program], cwd=folder, env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.process
+def test_the_first_changes_work_and_break_nothing(tmp_path: Path) -> None:
+    done = follow(PAGE, tmp_path, NOTHING_LOST + USE)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "said"),
+    [("TOUCH = 15", "TOUCH = 3", "two commands have one tag"), (" | Transact", "", "KeyCommand has lost a command")],
+)
+def test_a_first_change_that_displaces_a_command_is_found(right: str, wrong: str, said: str, tmp_path: Path) -> None:
+    assert f"AssertionError: {said}" in follow(PAGE.replace(right, wrong), tmp_path, NOTHING_LOST).stderr
