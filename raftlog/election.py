@@ -123,16 +123,16 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if isinstance(state.role, Candidate):  # it was a pre-candidate
         state.follow(None, now)
     state.reset_election_timer(now)
-    state.promise(sender, VoteReply(state.term, True, time_ms=state.time_ms(), wall_ms=state.wall_ms()))
+    state.promise(sender, VoteReply(state.term, True, time_ms=state.time_ms(), wall_ms=state.guess_ms()))
 
 
 def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: float) -> bool:
     """Count the reply. True if this peer has won by it."""
     role = state.role
     if message.granted and not message.pre and message.term == state.term:
-        wall_ms = state.wall_ms()
-        group_ahead_ms = message.time_ms - wall_ms if message.time_ms else None
-        state.voters[sender] = VoterTime(group_ahead_ms, message.wall_ms - wall_ms)  # also if this peer has won already
+        own_ms = state.guess_ms()
+        group_ahead_ms = message.time_ms - own_ms if message.time_ms else None
+        state.voters[sender] = VoterTime(group_ahead_ms, message.wall_ms - own_ms)  # also if this peer has won already
     if not isinstance(role, Candidate) or role.pre != message.pre:
         return False
     asked = state.term + 1 if role.pre else state.term

@@ -5,11 +5,13 @@ entry, and the machine uses that (`shardkv.raftlog.machine.AppliedAt`). This mod
 
 A wall clock can be wrong, or jump. If the group followed it, one wrong clock could expire every key. So:
 
-* **Within a term** the time follows the leader's monotonic clock. If its wall clock says something else, the time runs
-  up to `DRIFT` faster or slower until both agree.
-* **A new leader goes on** where the old one was. Each heartbeat tells the followers the time, and they count on. The
-  median of the peers that voted for the new leader decides.
-* **Only if none of them has heard a leader** since it started, the median of their wall clocks decides.
+* **Within a term** the time follows the leader's monotonic clock, which counts a suspend. If its wall clock says
+  something else, the time runs a little faster or slower until both agree. No span changes by more than `DRIFT`.
+* **Each peer counts on** from the time in the last heartbeat, with its own monotonic clock.
+* **Each peer stores** the time together with its own wall time (`StoredTime`), and again when they have moved apart.
+  After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows.
+* **A new leader** takes the median of the peers that voted for it. If some of them have heard a leader lately, only
+  those count. The others give a *guess*: what they have counted, or their wall time if they never knew the time.
 
 Of two values in the middle, the earlier one counts: time can catch up, but it cannot go back. It never begins before the
 latest time in the log.
@@ -21,61 +23,127 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 DRIFT = 0.1
-"""How much faster or slower than the monotonic clock the time may run."""
+"""By how much of its length a span may change while the time approaches the leader's wall clock."""
+
+LATELY_S = 5.0
+"""A peer that has not heard the time for longer may have missed how it was adjusted. A leader that has not looked at
+it for longer makes up no adjustment: it was paused or suspended, and another one may have led."""
+
+SLOWEST, LATE_MS = 0.5, 100
+"""No leader's time runs slower than this share of a follower's clock. A heartbeat that is `LATE_MS` behind even that has
+waited somewhere, for example in a socket during a suspend."""
+
+
+class StoredTime(NamedTuple):
+    """The group's time and a peer's wall time at the same moment, in ms."""
+
+    time_ms: int
+    wall_ms: int
+
+    def at(self, wall_ms: int) -> int:
+        """The group's time when the same wall clock shows this."""
+        return self.time_ms + max(wall_ms - self.wall_ms, 0)
+
+
+class Slack(NamedTuple):
+    """When the time is stored again: if it has moved against the wall clock by more than `moved_ms`, or has advanced by
+    more than `age_ms`. The age matters only if the wall clock is set back while the peer is down."""
+
+    moved_ms: float
+    age_ms: float
+
+
+ALWAYS = Slack(-1, -1)
+WITH_A_COMMIT = Slack(20, 1000)
+"""For a commit that happens anyway."""
+ALONE = Slack(200, float("inf"))
+"""For a commit of its own ..."""
+ALONE_IF_AWAITED = Slack(200, 10_000)
+"""... and for one while the state machine waits for a time."""
 
 
 class VoterTime(NamedTuple):
-    """What a peer that votes knows: by how many ms the group's time is ahead of this leader's wall clock, None if it does not
-    know it, and by how many its own wall clock is."""
+    """What a peer that votes knows, in ms ahead of this leader's guess: the group's time, None unless it has heard it
+    lately, and its own guess."""
 
     group_ahead_ms: int | None
-    wall_ahead_ms: int
+    guess_ahead_ms: int
 
 
-def _median(values: Sequence[float]) -> float:
+def _median(values: Sequence[int]) -> int:
     return sorted(values)[(len(values) - 1) // 2]
 
 
 class GroupClock:
-    """The clock of one peer. `clock` is a monotonic clock in seconds, `wall_ms` the wall time."""
+    """The clock of one peer. `clock` is a monotonic clock in seconds that counts a suspend, `wall_ms` the wall time, and
+    `stored` what the peer has stored last."""
 
-    def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, clock: Callable[[], float], wall_ms: Callable[[], int], stored: StoredTime | None = None
+    ) -> None:
         self._clock = clock
         self._wall_ms = wall_ms
-        self._at = clock()
-        self._time_ms = 0.0
-        """The time at `_at`; 0 if it is not known."""
-        self._heard_ms = 0
+        self._stored = stored
+        self._known = (0.0 if stored is None else float(stored.at(wall_ms())), clock())
+        """The time, 0 if it is not known, and the monotonic clock at that moment. One value, for other threads."""
+        self._heard = (0, 0)
+        """The term and the time of the last heartbeat."""
+        self._from_a_leader = False
 
-    def follow(self, time_ms: int) -> None:
-        """A follower hears the time from its leader. A late message with an older time changes nothing."""
-        if time_ms >= self._heard_ms:
-            self._heard_ms = time_ms
-            self._time_ms, self._at = float(time_ms), self._clock()
+    def follow(self, time_ms: int, term: int = 0) -> None:
+        """A follower hears the time from its leader. A late message changes nothing."""
+        now = self._clock()
+        if term == self._heard[0] and self._from_a_leader:
+            least_ms = self._heard[1] + max(SLOWEST * (now - self._known[1]) * 1000 - LATE_MS, 0)
+            if time_ms < least_ms:
+                return
+        self._heard, self._known, self._from_a_leader = (term, time_ms), (float(time_ms), now), True
 
     def followed_ms(self) -> int:
-        """The time as this peer counts it; 0 if it does not know it."""
-        return int(self._time_ms + (self._clock() - self._at) * 1000) if self._time_ms else 0
+        """The time as this peer counts it; 0 if it does not know it. Any thread may ask."""
+        time_ms, at = self._known
+        return int(time_ms + (self._clock() - at) * 1000) if time_ms else 0
+
+    def lately_ms(self) -> int:
+        """As `followed_ms`, but 0 unless this peer has led or heard a leader lately."""
+        return self.followed_ms() if self._from_a_leader and self._clock() - self._known[1] <= LATELY_S else 0
+
+    def guess_ms(self) -> int:
+        """As `followed_ms`, but the wall time if this peer knows nothing better."""
+        return self.followed_ms() or self._wall_ms()
 
     def begin(self, last_ms: int, voters: Sequence[VoterTime]) -> None:
         """Begin a term as its leader. `last_ms` is the latest time in the log, `voters` are the other peers that voted."""
-        wall_ms = self._wall_ms()
-        known: list[float] = [wall_ms + voter.group_ahead_ms for voter in voters if voter.group_ahead_ms is not None]
-        if followed_ms := self.followed_ms():
-            known.append(followed_ms)
-        walls = [wall_ms, *(wall_ms + voter.wall_ahead_ms for voter in voters)]
-        self._time_ms = max(float(last_ms), _median(known or walls))
-        self._at = self._clock()
+        known = [voter.group_ahead_ms for voter in voters if voter.group_ahead_ms is not None]
+        if self.lately_ms():
+            known.append(0)
+        ahead_ms = _median(known or [0, *(voter.guess_ahead_ms for voter in voters)])
+        self._known = (float(max(last_ms, self._heard[1], self.guess_ms() + ahead_ms)), self._clock())
+        self._from_a_leader = True
 
     def time_ms(self) -> int:
         """The present time. Only for the leader."""
+        time_ms, at = self._known
         now = self._clock()
-        elapsed, self._at = (now - self._at) * 1000, now
-        self._time_ms += elapsed
-        most = DRIFT * elapsed
-        self._time_ms += min(max(self._wall_ms() - self._time_ms, -most), most)
-        return int(self._time_ms)
+        time_ms += (now - at) * 1000
+        most = DRIFT * 1000 * min(now - at, LATELY_S)
+        time_ms += min(max(self._wall_ms() - time_ms, -most / (1 + DRIFT)), most)
+        self._known = (time_ms, now)
+        return int(time_ms)
 
     def clock_at(self, time_ms: int) -> float:
         """The monotonic clock will show at least this when the time comes."""
-        return self._at + (time_ms - self._time_ms) / 1000 / (1 + DRIFT)
+        known_ms, at = self._known
+        return at + (time_ms - known_ms) / 1000 / (1 + DRIFT)
+
+    def to_store(self, slack: Slack) -> StoredTime | None:
+        """What the caller must store now. None if what is stored is good enough, or if the time is not known."""
+        time_ms, wall_ms, stored = self.followed_ms(), self._wall_ms(), self._stored
+        if not time_ms or (stored is None and slack is ALONE):  # nothing depends on it yet
+            return None
+        if stored is not None:
+            age_ms = time_ms - stored.time_ms
+            if age_ms <= slack.age_ms and abs(wall_ms - stored.wall_ms - age_ms) <= slack.moved_ms:
+                return None
+        self._stored = StoredTime(time_ms, max(wall_ms, 0))
+        return self._stored

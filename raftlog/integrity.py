@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.group_clock import ALWAYS
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
@@ -217,6 +218,9 @@ class Scrub:
             self._write_entry(number)
         elif table == "journal" and key:
             node.log.submit(lambda txn: txn.delete("journal", key), self._done, REWRITE)
+        elif (table, key) == ("meta", b"clock"):
+            node.log.submit(lambda txn: txn.delete("meta", key), self._done, REWRITE)
+            node.store_time(ALWAYS)
         elif table == "meta":
             self._write_meta(key)
         if key:

@@ -252,7 +252,7 @@ class ReplicatedStateMachine(Protocol):
         ...
 
     def time_ms(self) -> int:
-        """The group's time now, as far as this peer knows it. Use it only for what is shown to people or to clients."""
+        """The group's time now, as far as this peer knows it. No state may depend on it."""
         ...
 
     @property

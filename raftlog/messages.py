@@ -37,9 +37,9 @@ class VoteReply:
     granted: bool
     pre: bool = False
     time_ms: int = 0
-    """The group's time as the voter counts it, or 0. Only in a granted vote, like `wall_ms`."""
+    """The group's time if the voter has heard it lately, or 0. Only in a granted vote, like `wall_ms`."""
     wall_ms: int = 0
-    """The voter's wall time."""
+    """The voter's guess of the group's time (`shardkv.raftlog.group_clock`). Version 0.1.0 sends its wall time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.group_clock import GroupClock
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, ALWAYS, WITH_A_COMMIT, GroupClock, Slack
 from shardkv.raftlog.integrity import NodeComparison
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.machine import (
@@ -59,11 +59,13 @@ from shardkv.raftlog.storage import (
     UnknownLevel,
     check_level,
     read_batch,
+    read_clock,
+    write_clock,
     write_journal,
     write_save,
 )
 from shardkv.raftlog.types import LEVEL, ZERO, LogId, Membership, Mode, PeerId, Proposal, Role
-from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer
+from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 
 
@@ -199,6 +201,9 @@ REPEATS_FROM_ENTRIES = 16
 ALARM_AGAIN_MS = 100
 """If a command that the state machine waits for was not applied, the next attempt comes after this time."""
 
+TIME_LOOK_S = 0.25
+"""A turn looks whether the group's time must be stored, if no turn and no save has done so for this long."""
+
 
 T = TypeVar("T")
 SAVE = durable_step("save", "term, vote and entries")
@@ -250,9 +255,9 @@ class Node:
         transport.on_broken = self._end_idle
         self.incarnation = incarnation
         self.clock = clock
-        self.wall_ms = core.state.wall_ms = wall_ms
-        self._group_clock = GroupClock(clock, wall_ms)
-        core.state.time_ms, core.state.hear_time = self.time_ms, self._group_clock.follow
+        self.wall_ms = wall_ms
+        self._group_clock = self._start_clock()
+        self._time_look_at = float("-inf")
         self._clock_of: Leader | None = None
         """The leadership in which the group's clock began."""
         self._machine_alarm: Alarm | None = None
@@ -284,6 +289,16 @@ class Node:
         self._nursery: trio.Nursery | None = None
         self._role: tuple[bool, int, PeerId | None] = (False, 0, None)
         self._role_changed = trio.Event()
+
+    def _start_clock(self) -> GroupClock:
+        """The group's clock, from what this peer has stored. The core gets what it needs of it."""
+        state = self.core.state
+        with self.log.engine.read() as txn:
+            clock = GroupClock(self.clock, self.wall_ms, read_clock(txn, state.boot))
+        state.guess_ms = clock.guess_ms
+        state.time_ms = lambda: self.time_ms() if self.is_leader() else clock.lately_ms()
+        state.hear_time = lambda time_ms: clock.follow(time_ms, state.term)
+        return clock
 
     # --- what others see -----------------------------------------------------------------------------------------
 
@@ -340,6 +355,20 @@ class Node:
             latest = max(self.rsm.time_ms, self.core.state.log.last_time_ms)
             self._group_clock.begin(latest, tuple(self.core.state.voters.values()))
         return self._group_clock.time_ms()
+
+    def store_time(self, slack: Slack) -> None:
+        """Store the group's time in a commit of its own, unless the stored one is good enough. Nobody waits for it."""
+        if (stored := self._group_clock.to_store(slack)) is not None:
+            self.log.submit(partial(write_clock, stored=stored, boot=self.core.state.boot), lambda _: None, SAVE)
+
+    def _look_at_time(self) -> None:
+        """Saves take the time along. A commit of its own would delay them, so there is one only if they have paused."""
+        now, state = self.clock(), self.core.state
+        if now >= self._time_look_at and self.log.busy_since is None:
+            self._time_look_at = now + TIME_LOOK_S
+            usable = not (state.needs_snapshot or state.no_space) and state.installing is None
+            awaited = usable and self.rsm.machine.alarm(self.rsm.overlay) is not None
+            self.store_time(ALONE_IF_AWAITED if awaited else ALONE)
 
     def _follow_alarm(self) -> None:
         """Propose the command that the state machine waits for, if its time has come."""
@@ -572,6 +601,7 @@ class Node:
         if core.state.stalled:
             self.fatal(StorageStalled(f"a save took longer than {core.state.config.storage_stall_s} s"))
         self._look_at_role()
+        self._look_at_time()
         self.maintenance.work()
         self._in_turn = False
 
@@ -669,10 +699,18 @@ class Node:
         journal, self._journal = self._journal, []
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
-        submit(lambda txn: write_save(txn, save, journal), lambda _: self._saved(save.ticket), SAVE)
+        stored, boot = self._group_clock.to_store(WITH_A_COMMIT), self.core.state.boot
+
+        def job(txn: WriteTxn) -> None:
+            write_save(txn, save, journal)
+            write_clock(txn, stored, boot)
+
+        submit(job, lambda _: self._saved(save.ticket), SAVE)
 
     def _saved(self, ticket: int) -> None:
-        self.core.saved(ticket, self.clock())
+        now = self.clock()
+        self._time_look_at = now + TIME_LOOK_S
+        self.core.saved(ticket, now)
         self.wake()
 
     def _read_entries(self) -> None:
@@ -800,7 +838,13 @@ class Node:
             await self.maintenance.all_flushed()
         self._note([JournalEvent("stop", self.core.state.term, None)])
         journal, self._journal = self._journal, []
-        self.log.submit(lambda txn: write_journal(txn, journal), lambda _: None, LAST)
+        stored, boot = self._group_clock.to_store(ALWAYS), self.core.state.boot
+
+        def job(txn: WriteTxn) -> None:
+            write_journal(txn, journal)
+            write_clock(txn, stored, boot)
+
+        self.log.submit(job, lambda _: None, LAST)
         self._stopping = True
         self._ring()
         self.close()

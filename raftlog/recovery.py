@@ -45,6 +45,7 @@ from shardkv.raftlog.storage import (
     CorruptLog,
     JournalRecord,
     StateLost,
+    carry_clock,
     check_level,
     hard_copies,
     index_key,
@@ -99,6 +100,7 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
         START.begin.reach()
         raise_stamp(wtxn, PLAIN_VERSION)
         wtxn.put("meta", b"boot", dumps(boot))
+        carry_clock(wtxn, boot)
         write_hard(wtxn, hard)
         told = [JournalRecord(time_ms, boot, f"repaired: {note:.200}", hard.term, None) for note in notes]
         write_journal(wtxn, [JournalRecord(time_ms, boot, "start", hard.term, None), *told])

@@ -449,10 +449,10 @@ class CoreState:
         self.stalled = False
         self.slow = False  # a leader has handed over because its save takes too long
         self.no_space = False
-        self.wall_ms: Callable[[], int] = lambda: 0
-        """This peer's wall time. Nothing here decides by it, nor by the next three: they are for the group's clock."""
+        self.guess_ms: Callable[[], int] = lambda: 0
+        """Its guess of the time. Nothing here decides by it, nor by the next three: they are for the group's clock."""
         self.time_ms: Callable[[], int] = lambda: 0
-        """The group's time, 0 if this peer does not know it."""
+        """The group's time, 0 unless this peer leads or has heard it lately."""
         self.hear_time: Callable[[int], None] = lambda time_ms: None
         """Called with the time in each heartbeat of the leader."""
         self.voters: dict[PeerId, VoterTime] = {}

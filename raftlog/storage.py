@@ -8,6 +8,8 @@
                boot    how often the peer has started               T@0, T@1 for each table T of the state machine
                intent  [position, membership] of a snapshot
                        that is being installed
+               clock   [the group's time, the wall time, boot]
+                       (shardkv.raftlog.group_clock); may be missing
       entries  index (u64 BE) -> entry
       journal  0 -> the second copy of the hard state
                number (u64 BE) -> [time_ms, boot, name, term, peer or null]
@@ -60,6 +62,7 @@ from shardkv.raftlog.codec import (
     unpack_log_id,
     unpack_membership,
 )
+from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, FormatMismatch, ReadTxn, StoreError, WriteTxn
@@ -277,6 +280,29 @@ def write_time(txn: WriteTxn, time_ms: int) -> None:
 def read_time(txn: ReadTxn) -> int:
     """The group's time at the applied position; 0 if it is not known."""
     return 0 if txn.get("meta", b"time") is None else _read(txn, b"time", _unpack_number)
+
+
+def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
+    """Write the group's time with this peer's wall time, unless it is None. `boot` is 0 without a log."""
+    if stored is not None:
+        txn.put("meta", b"clock", dumps([*stored, boot]))
+
+
+def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:
+    """What `write_clock` wrote for this boot. None if it is missing or damaged, or of another boot: then version 0.1.0
+    has run since, which does not keep it up to date."""
+    try:
+        time_ms, wall_ms, its_boot = _read(txn, b"clock", lambda value: [*map(_unpack_number, array(value, 3))])
+    except (CorruptLog, CorruptRecord):
+        return None
+    return StoredTime(time_ms, wall_ms) if its_boot == boot else None
+
+
+def carry_clock(txn: WriteTxn, boot: int) -> None:
+    """Boot number `boot` begins: keep the stored time of the one before, and delete any other."""
+    stored = read_clock(txn, boot - 1)
+    txn.delete("meta", b"clock")
+    write_clock(txn, stored, boot)
 
 
 def read_slot(txn: ReadTxn) -> int:

@@ -24,7 +24,7 @@ from functools import partial, wraps
 from pathlib import Path
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
 
 import trio
 
@@ -124,8 +124,8 @@ class Client:
         self._router = router
         # The public methods check their arguments in the caller's thread. `_run` then does the work on Trio.
         self._run: Runner = run_here
-        self.look: Callable[[bytes], Versioned | None] | None = None
-        """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`)."""
+        self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
+        """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
         self.deadline_s = deadline_s
         self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
         self._session = ClientSession(router.rng) if sessions else None
@@ -157,7 +157,9 @@ class Client:
         """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
         no default. Raises `Unavailable` at the deadline."""
         raw = key_bytes(key)
-        found = self.look(raw) if self.look is not None else await self._run(lambda: self._get(raw, deadline_s))
+        found = False if self.look is None else self.look(raw)
+        if found is False:
+            found = await self._run(lambda: self._get(raw, deadline_s))
         if found is not None:
             return found
         if default is _NONE:

@@ -23,28 +23,26 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import trio
 
 from shardkv.client import DEADLINE_S, Client, SyncClient, Versioned, in_use, make_group_client
 from shardkv.client_session import result_of
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
-from shardkv.kv_machine import KvMachine, kvsrv_tables
+from shardkv.kv_machine import DUE, KvMachine, kvsrv_tables
 from shardkv.kvsrv import KvServer
 from shardkv.peer_disk import STATE_STALL_S, open_shrunk, watch_disk
 from shardkv.protocol import MAX_REASON_CHARS, OK_FIELDS, Code, Method, decode_reply, error
-from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
-from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.storage import format_of, mark_level
-from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.raftlog.types import LEVEL
 from shardkv.server import GroupServer
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.store.writer import ThreadWriter
+from shardkv.store.writer import CLOSE_S, ThreadWriter
 
 # --- the folder ------------------------------------------------------------------------------------------------------
 
@@ -96,18 +94,15 @@ def _create(state: Path, tables: tuple[str, ...]) -> None:
 
 
 def _open_now(folder: Path) -> LmdbEngine:
-    """Open a folder to read and write its keys. Those whose time came while it was closed expire before the first
-    read. A folder has no peers to wait for, so it moves to the highest level at once."""
-    engine, machine, now_ms = open_folder(folder), KvMachine(), _wall_ms()
+    """Open a folder to read and write its keys. It has no peers to wait for, so it moves to the highest level at once."""
+    engine = open_folder(folder)
     try:
         with engine.read() as view:
-            alarm, stamp = machine.alarm(view), read_stamp(view, str(folder / STATE))
+            KvMachine().alarm(view)  # a server cannot start if these records are damaged
+            stamp = read_stamp(view, str(folder / STATE))
         if stamp.version < format_of(LEVEL):
             with engine.write() as txn:
                 mark_level(txn, LEVEL)
-        if alarm is not None and alarm.time_ms <= now_ms:
-            with engine.write() as txn:
-                apply_operation(machine, txn, plain(alarm.command), AppliedAt(LogId(0, 0), now_ms))
     except StoreError as problem:
         engine.close()
         raise Unavailable(str(problem)) from problem
@@ -188,6 +183,15 @@ class FolderServer:
     async def __aexit__(
         self, kind: type[BaseException] | None, problem: BaseException | None, trace: TracebackType | None
     ) -> None:
+        try:
+            if self._process == os.getpid() and not self._over:
+                self._store.close()
+                with trio.move_on_after(CLOSE_S, shield=True):
+                    await self._writer.drain()
+        finally:
+            await self._close()
+
+    async def _close(self) -> None:
         self._end("this client is closed")
         self._nursery.cancel_scope.cancel()
         try:
@@ -271,15 +275,19 @@ class FolderServer:
 
     # --- for callers in other threads --------------------------------------------------------------------------------
 
-    def look(self, key: bytes) -> Versioned | None:
+    def look(self, key: bytes) -> Versioned | Literal[False] | None:
         """The last committed value of a key, None if it is missing. To ask the loop's thread would take ten times as
-        long."""
+        long. False if the caller must do so, because the key has to expire first."""
         self._check()
+        now_ms = self._store.time_for_reads_ms()
         try:
             with self._engine.read() as txn:
-                reply = decode_reply(self._machine.read(txn, Method.GET, [key]), OK_FIELDS[Method.GET])
+                found = self._machine.read(txn, Method.GET, [key], now_ms)
         except StoreError as problem:
             raise Refused(str(problem)) from problem
+        if found is DUE:
+            return False
+        reply = decode_reply(found, OK_FIELDS[Method.GET])
         if reply.code is Code.NO_KEY:
             return None
         return Versioned(result_of(reply, uncertain=False), reply.fields[1])

@@ -70,6 +70,9 @@ EXPIRE_EVERY_MS = 50
 HEAVY = 16
 """The weight of a transaction. A short one can rewrite `MAX_WORK_BYTES`, which takes about 20 ms."""
 
+DUE = error(Code.LATER)
+"""The result of a read that must wait for an EXPIRE (`versioned.Due`). It is known by its identity."""
+
 _DESCRIBED = (State.SERVING, State.FROZEN)
 _SMALL = frozenset(
     bytes((tag,)) for tag in (Tag.DELETE, Tag.EXPIRE, Tag.FREEZE, Tag.INSTALL, Tag.DELETE_SHARD, Tag.KEEP, Tag.REVOKE)
@@ -311,30 +314,32 @@ class VersionedMachine:
     # --- reads, each checks the shard's owner in the view that it reads ----------------------------------------------
 
     def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
-        """The reply to a method that reads, from the view `txn`. `now_ms` is the group's time, for TTL.
+        """The reply to a method that reads, from the view `txn`. `now_ms` is the group's time. If the read
+        finds a key that must expire by then, the result is `DUE`.
 
         All but READ_SHARD and STATUS need the latest view of the leader. These two work in any view of any peer.
         """
         try:
             if method == _GET:
-                return self.get(txn, *array(args, 1))
+                return self.get(txn, array(args, 1)[0], now_ms)
             match method:
                 case Method.GET_MANY:
-                    return self.get_many(txn, *array(args, 1))
+                    return self.get_many(txn, array(args, 1)[0], now_ms)
                 case Method.SCAN:
-                    return self.scan(txn, *array(args, 5))
+                    shard, start, stop, limit, max_bytes = array(args, 5)
+                    return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
                 case Method.READ_SHARD:
                     return self.read_shard(txn, *array(args, 4))
                 case Method.TTL:
                     return self.ttl(txn, array(args, 1)[0], now_ms)
-                case Method.WATCH:
-                    return self.watch(txn, *array(args, 4))
+                case Method.WATCH | Method.CHANGES:
+                    shard, prefix, exact, after = array(args, 4)
+                    answer = self.watch if method == Method.WATCH else self.changes
+                    return answer(txn, shard, prefix, exact, after, now_ms)
                 case Method.TICK:
                     _, record, scope = self._place(txn, self.checked_shard(txn, *array(args, 1)))
                     tick = sessions.counters(txn, scope).tick
                     return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
-                case Method.CHANGES:
-                    return self.changes(txn, *array(args, 4))
                 case Method.STATUS:
                     array(args, 0)
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]
@@ -342,14 +347,16 @@ class VersionedMachine:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
         except CodecError as problem:
             return bad_request(problem)
+        except versioned.Due:
+            return DUE
 
-    def get(self, txn: ReadTxn, key: Any) -> list[Any]:
+    def get(self, txn: ReadTxn, key: Any, now_ms: int = 0) -> list[Any]:
         """The reply to GET. Raises `CodecError` if `key` is not a key."""
         shard = shard_of(checked_key(key), self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
-        return versioned.get(txn, scope, key, record.time_ms)
+        return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
     def ttl(self, txn: ReadTxn, key: Any, now_ms: int) -> list[Any]:
         """The reply to TTL. Raises `CodecError`."""
@@ -357,13 +364,13 @@ class VersionedMachine:
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
-        row = versioned.live_row(txn, scope, key, record.time_ms)
+        row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
         if row is None:
             return error(Code.NO_KEY)
         now_ms = max(now_ms + record.ahead_ms, record.time_ms)
         return [int(Code.OK), max(row.expires_ms - now_ms, 0) if row.expires_ms else None]
 
-    def watch(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any) -> list[Any]:
+    def watch(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
         """The reply to WATCH, as it is now. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
         if type(exact) is not bool:
@@ -389,22 +396,22 @@ class VersionedMachine:
         rows: list[list[Any]] = []
         size = 0
         for key, number in latest.items():
-            row = versioned.live_row(txn, scope, key, record.time_ms)
+            row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
             rows.append([key, None, 0] if row is None else [key, row.value, row.version])
             size += len(key) + (0 if row is None else len(row.value))
             if size > MAX_PAGE_BYTES or len(rows) == MAX_PAGE_ROWS:
                 return [int(Code.OK), number, rows]
         return [int(Code.OK), record.changes, rows]
 
-    def changes(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any) -> list[Any]:
+    def changes(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
         """The reply to CHANGES. Raises `CodecError`."""
-        reply = self.watch(txn, shard, prefix, exact, after)
+        reply = self.watch(txn, shard, prefix, exact, after, now_ms)
         if reply[0] == Code.OK:
             _, record, scope = self._place(txn, shard)
             reply.append(reply[1] == record.changes and not versioned.has_expired_rows(txn, scope, record.time_ms))
         return reply
 
-    def get_many(self, txn: ReadTxn, keys: Any) -> list[Any]:
+    def get_many(self, txn: ReadTxn, keys: Any, now_ms: int = 0) -> list[Any]:
         """The reply to GET_MANY. Raises `CodecError`."""
         if len(array(keys)) > MAX_PAGE_ROWS:
             raise CodecError(f"{len(keys)} keys; at most {MAX_PAGE_ROWS}")
@@ -414,13 +421,15 @@ class VersionedMachine:
             if size >= MAX_PAGE_BYTES:
                 replies.append(error(Code.LATER))
                 continue
-            reply = self.get(txn, key)
+            reply = self.get(txn, key, now_ms)
             size += len(reply[1]) if reply[0] == Code.OK else 0
             # The first key is always answered, so that a client that asks again makes progress.
             replies.append(error(Code.LATER) if replies and size > MAX_PAGE_BYTES else reply)
         return [int(Code.OK), replies]
 
-    def scan(self, txn: ReadTxn, shard: Any, start: Any, stop: Any, limit: Any, max_bytes: Any) -> list[Any]:
+    def scan(
+        self, txn: ReadTxn, shard: Any, start: Any, stop: Any, limit: Any, max_bytes: Any, now_ms: int = 0
+    ) -> list[Any]:
         """The reply to SCAN. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
         for bound in (start, b"" if stop is None else stop):
@@ -432,7 +441,8 @@ class VersionedMachine:
         record = self.record(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
-        return versioned.scan(txn, scope_of(shard, record), start, stop, limit, max_bytes, record.time_ms)
+        now_ms = now_ms and now_ms + record.ahead_ms
+        return versioned.scan(txn, scope_of(shard, record), start, stop, limit, max_bytes, record.time_ms, now_ms)
 
     def shard_table(self, txn: ReadTxn) -> list[ShardStatus]:
         """The state of every shard, in order."""

@@ -6,10 +6,14 @@
 
 **The rule**: a client gets the reply to a write only after the commit. Operations that wait at the same time share a
 commit. Reads see the last commit.
+
+Its time is that of a group of one (`shardkv.raftlog.group_clock`). From level 2 on it is stored, in the record
+meta/clock. At level 1, version 0.1.0 may run in between, and nothing would show that the record is out of date.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -18,7 +22,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.kv_machine import VersionedMachine
-from shardkv.raftlog.group_clock import GroupClock
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack, StoredTime
 from shardkv.raftlog.levels import check_offered
 from shardkv.raftlog.machine import (
     Alarm,
@@ -33,8 +37,8 @@ from shardkv.raftlog.machine import (
     plain,
 )
 from shardkv.raftlog.sessions import Sessions
-from shardkv.raftlog.storage import mark_level
-from shardkv.raftlog.types import LEVEL, LogId, PeerId
+from shardkv.raftlog.storage import mark_level, read_clock, write_clock
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId, PeerId
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.watches import ChangesElsewhere, Watchers
@@ -51,8 +55,44 @@ BATCH_MAX = 256
 """The most operations in one commit."""
 BATCH_BYTES = 4 << 20
 """A commit that has this many bytes of commands takes no more operations."""
+LOOK_S = 1.0
+"""While keys wait to expire, the clocks are read this often: no timer notices a suspend, or that a clock was set."""
 
 _Item = tuple[Operation, Callable[[OperationOutcome], Any]]
+
+
+def _suspended_s() -> float:
+    """For how long this machine was suspended, plus a constant. A pause between the two readings makes it too small.
+    Without a boot clock, as on macOS, it is CLOCK_MONOTONIC that goes on while Python's clock stands still."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) - time.monotonic()
+
+
+def clock_with_suspends() -> Callable[[], float]:
+    """Trio's clock, which may be a virtual one, plus the suspends that it leaves out. Any thread may read it."""
+    running = trio.lowlevel.current_clock().current_time
+    first = latest = max(_suspended_s() for _ in range(3))
+
+    def clock() -> float:
+        nonlocal latest
+        if (found := _suspended_s()) > latest + 0.01:  # less is noise
+            latest = found
+        return running() + (latest - first)
+
+    return clock
+
+
+def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
+    """The time with which a server on this database would begin now."""
+    stored = read_clock(txn)
+    return max(_latest_ms(machine, txn), wall_ms if stored is None else stored.at(wall_ms))
+
+
+def _latest_ms(machine: VersionedMachine, txn: ReadTxn) -> int:
+    return max(machine.record(txn, shard).time_ms for shard in range(machine.shard_count(txn)))
+
+
+def _ring(event: trio.Event, _: OperationOutcome) -> None:
+    event.set()
 
 
 class KvServer:
@@ -63,17 +103,23 @@ class KvServer:
     """
 
     def __init__(
-        self, machine: VersionedMachine, writer: Writer, wall_ms: Callable[[], int], level: int = LEVEL
+        self,
+        machine: VersionedMachine,
+        writer: Writer,
+        wall_ms: Callable[[], int],
+        level: int = LEVEL,
+        clock: Callable[[], float] | None = None,
     ) -> None:
-        """`wall_ms` is the time of day, in unix ms. `level` is the one of the database's stamp."""
+        """`wall_ms` is the time of day, in unix ms. `level` is the one of the database's stamp. `clock` is a monotonic
+        clock in seconds that counts a suspend, by default that of this machine."""
         self._level = level
         self.machine = machine
-        self._clock = GroupClock(trio.current_time, wall_ms)
+        self._now = clock or clock_with_suspends()
         with writer.engine.read() as txn:
-            stored_ms = max(machine.record(txn, shard).time_ms for shard in range(machine.shard_count(txn)))
-        self._clock.begin(stored_ms, ())
-        self._alarm: Alarm | None = None
-        """What the machine waits for."""
+            self._clock = GroupClock(self._now, wall_ms, read_clock(txn))
+            self._clock.begin(_latest_ms(machine, txn), ())
+            self._alarm = machine.alarm(txn)
+            """What the machine waits for."""
         self._alarm_set = trio.Event()
         self.writer = writer
         self.no_space = False
@@ -100,6 +146,18 @@ class KvServer:
         """See `ReplicatedStateMachine.time_ms`."""
         return self._clock.time_ms()
 
+    def time_for_reads_ms(self) -> int:
+        """The time, or 0 if no key waits to expire. Any thread may ask."""
+        return 0 if self._alarm is None else self._clock.followed_ms()
+
+    def _to_store(self, slack: Slack) -> StoredTime | None:
+        return self._clock.to_store(slack) if self._level > FIRST_LEVEL else None
+
+    def _store_time(self, slack: Slack) -> None:
+        """Store the time in a commit of its own, if a key depends on it and the stored one is not good enough."""
+        if self._alarm is not None and (stored := self._to_store(slack)) is not None:
+            self.writer.submit(partial(write_clock, stored=stored), lambda _: None, WRITE)
+
     def committed(self) -> int:
         """See `shardkv.raftlog.levels.Level`."""
         return self._level
@@ -118,17 +176,21 @@ class KvServer:
 
     async def follow_alarms(self) -> None:
         """Do what the machine needs at certain times, for ever."""
-        with self.writer.engine.read() as txn:
-            self._alarm = self.machine.alarm(txn)
         while True:
             if self._alarm is None:
                 await self._alarm_set.wait()
             elif self.time_ms() < self._alarm.time_ms:
-                with trio.move_on_at(self._clock.clock_at(self._alarm.time_ms)):
+                if not self._committing:
+                    self._store_time(ALONE if self.no_space else ALONE_IF_AWAITED)
+                left_s = self._clock.clock_at(self._alarm.time_ms) - self._now()
+                with trio.move_on_after(min(max(left_s, 0.0002), LOOK_S)):
                     await self._alarm_set.wait()
             else:
-                alarm, self._alarm = self._alarm, None
-                self.submit(plain(alarm.command), lambda _: None)
+                answered = trio.Event()
+                self.submit(plain(self._alarm.command), partial(_ring, answered))
+                if answered.is_set():  # it was refused
+                    await trio.sleep(0.1)
+                await answered.wait()
 
     async def role_change(self) -> None:
         """Never returns: the role does not change."""
@@ -164,6 +226,7 @@ class KvServer:
         self._committing = True
         self._count += 1
         at = AppliedAt(LogId(0, self._count), self.time_ms(), self._level)  # without a log, it is only a counter
+        stored = self._to_store(WITH_A_COMMIT)
         watchers, changes = self.machine.watchers, ChangesElsewhere()
         self.machine.watchers = changes  # the others belong to this thread
 
@@ -171,6 +234,7 @@ class KvServer:
             sessions = Sessions(self.machine, txn)
             replies = [sessions.apply(operation, at) for operation, _ in batch]
             sessions.settle()
+            write_clock(txn, stored)
             return replies, self.machine.alarm(txn)
 
         def committed(found: tuple[list[bytes], Alarm | None]) -> None:
@@ -207,7 +271,9 @@ class KvServer:
         done(value)
 
     def close(self) -> None:
-        """Refuse the operations that wait. The commit in progress is still answered."""
+        """Refuse the operations that wait. The commit in progress is still answered. Drain the writer afterwards: the
+        time may have to be stored."""
+        self._store_time(ALONE if self.no_space else WITH_A_COMMIT)
         self._closed = True
         queue, self._queue, self._queue_bytes = self._queue, deque(), 0
         for _, done in queue:

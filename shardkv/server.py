@@ -1,7 +1,8 @@
 """The server of one peer: it takes requests from the network, and replies from the replicated state.
 
 A write is proposed, and answered when it is applied. A read waits until the leader has confirmed that it still leads,
-and then reads the state. READ_SHARD and STATUS can be answered by any peer.
+and then reads the state. If it finds a key whose time has come, it waits for an EXPIRE and reads again. READ_SHARD and
+STATUS can be answered by any peer.
 
 **The rule**: nothing here blocks or starts a task. Each reply is sent as soon as it is known.
 """
@@ -13,8 +14,18 @@ from typing import Any
 
 import trio
 
-from shardkv.kv_machine import VersionedMachine
-from shardkv.protocol import COMMAND_BYTES_MAX, MAX_PAGE_ROWS, WATCH_S, Code, Method, bad_request, error
+from shardkv.kv_machine import DUE, VersionedMachine
+from shardkv.protocol import (
+    COMMAND_BYTES_MAX,
+    MAX_PAGE_ROWS,
+    WATCH_S,
+    Code,
+    Expire,
+    Method,
+    bad_request,
+    encode_command,
+    error,
+)
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import (
     Applied,
@@ -24,6 +35,7 @@ from shardkv.raftlog.machine import (
     ReplicatedStateMachine,
     Unknown,
     operation_of,
+    plain,
 )
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
@@ -42,7 +54,9 @@ ARGUMENT_BYTES = 1 << 10
 """No argument of a read is longer."""
 
 # Python 3.11 takes long to find the member of an enum.
-_GET, _TTL, _WATCH, _MOVE = Method.GET, Method.TTL, Method.WATCH, Method.MOVE
+_GET, _WATCH, _MOVE = Method.GET, Method.WATCH, Method.MOVE
+
+_EXPIRE = plain(encode_command(Expire()))
 
 Extra = Callable[[Request], None]
 
@@ -99,9 +113,12 @@ class GroupServer:
         self.extra = extra
         self.watchers = machine.watchers = Watchers(group)
         """The requests that wait for a change. Run `watchers.run` beside the server."""
+        self._after_expiry: list[tuple[Request, Callable[[], None]]] = []
+        """The reads that wait for the EXPIRE under way, and how each is made again."""
 
     def on_requests(self, requests: Sequence[Request]) -> None:
         """Handle a batch in order. See `RequestSink`."""
+        now_ms = 0
         for request in requests:
             method = request.method
             if method in WRITES:
@@ -114,18 +131,23 @@ class GroupServer:
                 elif method == _WATCH:
                     self._watch(request)
                 else:
-                    self._read(request)
+                    now_ms = now_ms or self.group.time_ms()
+                    self._read(request, now_ms)
             elif self.extra is not None:
                 self.extra(request)
             else:
                 request.reply(error(Code.BAD_REQUEST, f"unknown method {method!r:.40}"))
 
-    def _read(self, request: Request) -> None:
+    def _read(self, request: Request, now_ms: int) -> None:
+        """`now_ms` is when it came. It does not wait for keys that expire later, or a scan might never end."""
+
         def answer(found: Any) -> None:
-            request.reply(found if type(found) is list else self._not_read(found))
+            if found is DUE:
+                self._expire_first(request, lambda: self._read(request, min(now_ms, self.group.time_ms())))
+            else:
+                request.reply(found if type(found) is list else self._not_read(found))
 
         method, args = request.method, request.args
-        now_ms = self.group.time_ms() if method == _TTL else 0
         self.group.when_readable(
             lambda view: self.machine.read(view, method, args, now_ms),
             answer,
@@ -134,13 +156,31 @@ class GroupServer:
             caller=request,
         )
 
-    def _watch(self, request: Request, position: int | None = None, until: float = 0.0) -> None:
+    def _expire_first(self, request: Request, again: Callable[[], None]) -> None:
+        """Let the keys expire whose time has come, then call `again`. All reads that wait share one entry."""
+        self._after_expiry.append((request, again))
+        if len(self._after_expiry) == 1:
+            self.group.submit(_EXPIRE, self._expired)
+
+    def _expired(self, outcome: OperationOutcome) -> None:
+        waiting, self._after_expiry = self._after_expiry, []
+        for request, again in waiting:
+            if isinstance(outcome, Applied):
+                again()
+            else:
+                request.reply(self._not_read(outcome) if isinstance(outcome, Unknown) else self.encode(outcome))
+
+    def _watch(self, request: Request, position: int | None = None, until: float = 0.0, came_ms: int = 0) -> None:
         """Answer a WATCH if a key has changed; otherwise let it wait. `position` is where it has waited already, and
-        `until` how long it may. Then this peer's own state is enough, because everything in it is committed."""
+        `until` how long it may. Then this peer's own state is enough, because everything in it is committed.
+        `came_ms` is when it came, if it has waited for an EXPIRE."""
+        now_ms = min(came_ms, self.group.time_ms()) if came_ms else self.group.time_ms()
         args: list[Any] = request.args if position is None else [*request.args[:3], position]
 
         def answer(found: Any) -> None:
-            if type(found) is not list:
+            if found is DUE:
+                self._expire_first(request, lambda: self._watch(request, position, until, now_ms))
+            elif type(found) is not list:
                 request.reply(self._not_read(found))
             elif found[0] == Code.WRONG_GROUP and args[3] != request.args[3]:
                 request.reply([int(Code.OK), args[3], []])  # the next group knows no earlier position
@@ -168,7 +208,7 @@ class GroupServer:
                     request.reply(error(Code.LATER))
 
         self.group.when_readable(
-            lambda view: self.machine.read(view, Method.WATCH, args),
+            lambda view: self.machine.read(view, Method.WATCH, args, now_ms),
             answer,
             anywhere=position is not None,
             caller=request,

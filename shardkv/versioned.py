@@ -10,7 +10,8 @@ before, a new key begins above the number of the last removal. So no version eve
 after the freeze counts as a removal with a much greater number (`GroupMachine._keep`).
 
 **Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
-this time, and they take it from their log entry. So all peers agree, and reads need no clock. `expire` removes the rows.
+this time, and they take it from their log entry. So all peers agree, and no key comes back. `expire` removes the rows.
+A read that finds a key whose time has come, but which has not expired yet, raises `Due`.
 
 Each shard has a hash: the sum of `row_hash` over its rows, modulo 2^128. A change only adds or subtracts the rows
 that it touches. The hash does not depend on the order of the changes.
@@ -461,32 +462,52 @@ def _due(txn: ReadTxn, contents: Contents) -> Iterator[tuple[bytes, bytes]]:
 # --- reading ---------------------------------------------------------------------------------------------------------
 
 
-def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int) -> StoredRow | None:
-    """The row of a key. None if it is missing, or has expired at `time_ms`, the time of its shard."""
+class Due(Exception):
+    """The time of a key has come, but no entry has let it expire. A read may not return it. It may not call it missing
+    either: an entry under way may renew it, and the next leader may begin a little earlier."""
+
+
+def _has_expired(expires_ms: int, time_ms: int, now_ms: int) -> bool:
+    """`time_ms` is the one of the shard's record, and `now_ms` the shard's time when the read came. Raises `Due`."""
+    if time_ms < expires_ms <= now_ms:
+        raise Due
+    return 0 < expires_ms <= time_ms
+
+
+def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> StoredRow | None:
+    """The row of a key. None if it is missing, or has expired at `time_ms`, the time of its shard. Raises `Due` if it
+    expires by `now_ms`."""
     payload = txn.get(ROWS, scope + key)
     if payload is None:
         return None
     row = decode_row(scope, key, payload)
-    return None if 0 < row.expires_ms <= time_ms else row
+    return None if _has_expired(row.expires_ms, time_ms, now_ms) else row
 
 
-def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int) -> list[Any]:
-    """The reply [OK, value, version] or [NO_KEY]."""
+def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> list[Any]:
+    """The reply [OK, value, version] or [NO_KEY]. Raises as `live_row`."""
     payload = txn.get(ROWS, scope + key)
     if payload is None:
         return [int(Code.NO_KEY)]
     if payload[:1] == b"\0" and len(payload) >= VERSION_BYTES:  # most rows do not expire
         return [_OK, payload[VERSION_BYTES:], _VERSION.unpack_from(payload)[0]]
     version, value, expires_ms = decode_row(scope, key, payload)
-    return [int(Code.NO_KEY)] if 0 < expires_ms <= time_ms else [_OK, value, version]
+    return [int(Code.NO_KEY)] if _has_expired(expires_ms, time_ms, now_ms) else [_OK, value, version]
 
 
 def scan(
-    txn: ReadTxn, scope: bytes, start: bytes, stop: bytes | None, limit: int, max_bytes: int, time_ms: int
+    txn: ReadTxn,
+    scope: bytes,
+    start: bytes,
+    stop: bytes | None,
+    limit: int,
+    max_bytes: int,
+    time_ms: int,
+    now_ms: int = 0,
 ) -> list[Any]:
     """The reply [OK, [[key, value, version] ...], more], with the rows of start <= key < stop in order. It has at
     most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key that has
-    expired, this key is its last row, with the value None."""
+    expired, this key is its last row, with the value None. Raises as `live_row`."""
     rows: list[list[Any]] = []
     size = seen = 0
     limit = max(1, min(limit, MAX_PAGE_ROWS))
@@ -500,7 +521,7 @@ def scan(
             return [_OK, rows if expired is None else [*rows, [expired, None, 0]], True]
         seen += 1
         version, value, expires_ms = decode_row(scope, key, payload)
-        if 0 < expires_ms <= time_ms:
+        if expires_ms and _has_expired(expires_ms, time_ms, now_ms):
             expired = key
             continue
         expired = None

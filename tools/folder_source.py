@@ -27,6 +27,7 @@ from shardkv.errors import Refused
 from shardkv.group_caller import ATTEMPT_S, GroupCaller
 from shardkv.group_machine import entries_after, page_reply
 from shardkv.kv_machine import KvMachine
+from shardkv.kvsrv import time_at_start
 from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LEVEL
@@ -51,8 +52,8 @@ class FolderSource:
         with engine.read() as txn:
             record = machine.record(txn, 0)
             self.hash = machine.state_hash(txn).hex()
-        if record.time_ms:  # it has had keys that expire, and their time went on while the folder was closed
-            record = record._replace(time_ms=max(record.time_ms, time.time_ns() // 1_000_000))
+            if record.time_ms:  # it has had keys that expire, and their time went on while the folder was closed
+                record = record._replace(time_ms=time_at_start(machine, txn, time.time_ns() // 1_000_000))
         self._record = record
 
     def _entries(self, txn: ReadTxn, after: bytes = b"") -> Iterator[tuple[int, bytes, bytes]]:

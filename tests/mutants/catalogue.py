@@ -312,8 +312,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.raftlog.group_clock",
-                "        self._time_ms = max(float(last_ms), _median(known or walls))",
-                "        self._time_ms = float(wall_ms)",
+                "float(max(last_ms, self._heard[1], self.guess_ms() + ahead_ms))",
+                "float(self._wall_ms())",
             ),
             Edit(
                 "shardkv.raftlog.rsm",

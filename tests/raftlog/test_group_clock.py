@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.raftlog.group_clock import DRIFT, GroupClock, VoterTime
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, DRIFT, LATELY_S, GroupClock, StoredTime, VoterTime
 
 DAY_MS = 86_400_000
 
@@ -16,8 +16,8 @@ class Host:
         self.seconds = 50.0
         self.wall_ms = wall_ms
 
-    def clock(self) -> GroupClock:
-        return GroupClock(lambda: self.seconds, lambda: self.wall_ms)
+    def clock(self, stored: StoredTime | None = None) -> GroupClock:
+        return GroupClock(lambda: self.seconds, lambda: self.wall_ms, stored)
 
     def go_on(self, seconds: float) -> None:
         self.seconds += seconds
@@ -56,9 +56,63 @@ def test_a_new_leader_goes_on_where_the_old_one_was() -> None:
     host = Host(2 * DAY_MS)
     clock = host.clock()
     clock.follow(DAY_MS)
+    host.go_on(2)
+    clock.begin(DAY_MS, walls(DAY_MS, DAY_MS))
+    assert clock.time_ms() == DAY_MS + 2_000
+
+
+def test_a_peer_that_was_cut_off_for_long_does_not_decide_alone() -> None:
+    """Meanwhile the time has run slower, which a voter that has just restarted has stored."""
+    host = Host(DAY_MS)
+    clock = host.clock()
+    clock.follow(DAY_MS)
+    host.go_on(600)
+    clock.begin(DAY_MS, walls(-50_000))
+    assert clock.time_ms() == DAY_MS + 550_000
+
+
+@pytest.mark.parametrize(("advanced_ms", "downtime_ms"), [(7_000, 7_000), (-DAY_MS, 0)])
+def test_downtime_is_what_the_own_wall_clock_has_advanced(advanced_ms: int, downtime_ms: int) -> None:
+    host = Host(5 * DAY_MS + advanced_ms)
+    clock = host.clock(StoredTime(DAY_MS, 5 * DAY_MS))
+    host.wall_ms += DAY_MS  # it runs again, so this is no downtime
+    assert clock.lately_ms() == 0
+    clock.begin(0, ())
+    assert clock.time_ms() == DAY_MS + downtime_ms
+
+
+def test_a_heartbeat_that_has_waited_through_a_suspend_does_not_undo_it() -> None:
+    host = Host(DAY_MS)
+    clock = host.clock()
+    clock.follow(DAY_MS, term=1)
+    host.go_on(3600)
+    clock.follow(DAY_MS + 100, term=1)
+    assert clock.followed_ms() == DAY_MS + 3_600_000
+    clock.follow(DAY_MS - 100, term=2)  # whatever a new leader says is the time
+    assert clock.followed_ms() == DAY_MS - 100
+
+
+def test_a_leader_makes_up_no_adjustment_after_a_pause() -> None:
+    host = Host(DAY_MS)
+    clock = host.clock()
+    clock.begin(0, ())
+    host.wall_ms += DAY_MS
+    host.go_on(3600)
+    assert clock.time_ms() == DAY_MS + 3_600_000 + DRIFT * LATELY_S * 1000
+
+
+def test_the_time_is_stored_again_only_for_a_reason() -> None:
+    host = Host(DAY_MS)
+    clock = host.clock()
+    assert clock.to_store(ALONE_IF_AWAITED) is None
+    clock.follow(1000)
+    assert clock.to_store(ALONE) is None
+    assert clock.to_store(ALONE_IF_AWAITED) == (1000, DAY_MS)
     host.go_on(60)
-    clock.begin(DAY_MS, walls(0, 0))
-    assert clock.time_ms() == DAY_MS + 60_000
+    assert clock.to_store(ALONE) is None
+    assert clock.to_store(ALONE_IF_AWAITED) == (61_000, DAY_MS + 60_000)
+    host.wall_ms -= 500
+    assert clock.to_store(ALONE) == (61_000, DAY_MS + 59_500)
 
 
 def test_a_leader_that_has_just_started_asks_its_voters() -> None:
@@ -73,15 +127,15 @@ def test_time_follows_the_monotonic_clock_and_approaches_the_wall_slowly() -> No
     clock.begin(0, ())
     host.go_on(10)
     assert clock.time_ms() == DAY_MS + 10_000
-    host.wall_ms += 1_500  # somebody sets the clock
-    host.go_on(10)
-    assert clock.time_ms() == DAY_MS + 20_000 + DRIFT * 10_000
-    host.go_on(10)
-    assert clock.time_ms() == DAY_MS + 30_000 + 1_500
+    host.wall_ms += 750  # somebody sets the clock
+    host.go_on(5)
+    assert clock.time_ms() == DAY_MS + 15_000 + DRIFT * 5_000
+    host.go_on(5)
+    assert clock.time_ms() == DAY_MS + 20_000 + 750
     host.wall_ms -= DAY_MS
     before = clock.time_ms()
-    host.go_on(10)
-    assert clock.time_ms() == before + (1 - DRIFT) * 10_000
+    host.go_on(4 * (1 + DRIFT))
+    assert clock.time_ms() == pytest.approx(before + 4_000, abs=1)
 
 
 def test_an_alarm_is_never_late() -> None:

@@ -19,6 +19,7 @@ import shardkv
 from shardkv import txn
 from shardkv.client import Client
 from shardkv.embedded import FolderServer
+from shardkv.protocol import Code, Method
 from shardkv.store.failpoints import arm, disarm_all
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli
@@ -218,6 +219,8 @@ async def test_a_key_that_expired_while_the_folder_was_closed_is_missing_at_once
         await kv.put("session", b"ann", ttl=0.3)
     await trio.sleep(0.4)
     async with FolderServer(tmp_path) as server:
+        assert server.look(b"session") is False  # a reader in another thread must wait for the expiry, too
+        assert await server.call("", Method.GET, [b"session"]) == [Code.NO_KEY]
         assert server.look(b"session") is None
 
 

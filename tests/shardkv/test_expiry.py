@@ -79,9 +79,7 @@ def test_one_wrong_clock_expires_nothing_and_stops_nothing(wrong: int, wrong_s: 
             group.start(leader)
             await trio.sleep(10)
             assert (await kv.get("k")).value == b"v"
-        # The group's time may run 10 % slower. A leader that was down before may not know how long, if of two clocks one is
-        # wrong. So the key lives longer, but never shorter.
-        await trio.sleep(90)
+        await trio.sleep(50)  # a tenth more than its time
         assert await kv.get("k", default=None) is None
 
     simulate(body)

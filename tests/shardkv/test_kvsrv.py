@@ -77,3 +77,21 @@ def test_time_goes_on_if_the_clock_was_set_back_while_the_server_was_down() -> N
             nursery.cancel_scope.cancel()
 
     simulate(body)
+
+
+def test_a_correction_before_a_crash_is_no_downtime() -> None:
+    async def body(world: SimWorld) -> None:
+        server, writer = served(world)
+        server.submit(plain(encode_command(Transact((), (SetStep(b"k", b"v", ttl_ms=60_000),)))), lambda _: None)
+        began_ms = server.time_ms()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.follow_alarms)
+            await trio.sleep(0.5)
+            world.wall_offsets_s[""] = 3600
+            await trio.sleep(1.5)
+            nursery.cancel_scope.cancel()
+        await trio.sleep(10)
+        again = KvServer(server.machine, writer, lambda: world._wall_ms(""))
+        assert 12_000 <= again.time_ms() - began_ms <= 12_200
+
+    simulate(body)

@@ -72,7 +72,7 @@ class SimKvServer:
         host = self._host = self.world._host(name)
         disk, _ = self.world._disk(name, "state", ("meta", *machine.tables))
         self._writer = self.world._writer(host, "state", disk, lambda error: self.crash())
-        self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name))
+        self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name), clock=self.world._clock(name))
         host.serve(self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, needs_of(self._gid)))
 
     def crash(self, *peers: int) -> None:
