@@ -20,29 +20,7 @@ from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.processes import ROOT
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
 from tests.releases.test_programs import python, write
-
-OFFERED = """
-raftlog.codec dumps loads
-raftlog.machine Applied NotLeader NotTaken Refusal StateMachine Unknown
-raftlog.net.sim NetConditions UNRELIABLE
-raftlog.net.tcp Address TcpRpcClient TcpTransport parse_address
-raftlog.sessions TABLES counters
-raftlog.types LogId
-store.engine ReadTxn WriteTxn
-tools.chaos.load Client
-tools.chaos.machine MachineClient connect_machine
-tools.chaos.page page
-tools.chaos.run Plan run
-tools.cluster LocalCluster
-tools.layout Layout
-tools.proxy CUT PERFECT UNRELIABLE Conditions Proxy WayCount open_proxy
-tools.pytest_plugin.sim GroupClient check_cluster check_group make_cluster make_group settle trouble
-tools.sim.disk DiskConditions
-tools.sim.group SimGroup
-tools.sim.world World
-"""
-"""What the pages, the examples and the lists `__all__` of b7a370e name."""
-
+from tests.surface.first_release import OFFERED
 
 # --- import names ------------------------------------------------------------------------------------------------------
 
