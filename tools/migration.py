@@ -30,6 +30,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
+from hashlib import blake2b
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -164,6 +165,8 @@ class OldShard:
     tick: int = 0
     horizon: int = 0
     sessions: dict[int, _Session] = field(default_factory=dict)
+    arrived: Totals = field(default_factory=Totals)
+    """Of the sessions as they were added. An install checks it."""
 
     def rows(self) -> Iterator[Row]:
         """All rows, in the order of the keys."""
@@ -183,6 +186,12 @@ class OldShard:
         rows = ((1, new), (-1, self.get(key)))
         self.totals = Totals.of([self.totals, *((n, n * row_hash(key, row)) for n, row in rows if row is not None)])
         self.changed[key] = new
+
+    def add_session(self, client: bytes, payload: bytes) -> None:
+        """Add a session as it was stored."""
+        self.sessions[int.from_bytes(client)] = _Session.decode(payload)
+        digest = blake2b(client + payload, digest_size=16).digest()
+        self.arrived = Totals.of([self.arrived, (1, int.from_bytes(digest))])
 
     def admits(self, op: Operation) -> bool:
         """Whether an operation is new. If so, its session remembers it."""
@@ -237,7 +246,8 @@ class OldMachine:
 
     def _move(self, tag: int, number: int, num: int, rest: list[Any]) -> None:
         shard = self.shards.setdefault(number, OldShard())
-        if num < shard.num:
+        items = array(loads(rest[1])) if tag == _CHUNK and len(rest) == 2 and rest[1] else []
+        if num < shard.num or (items and items[0] <= rest[0]):
             return
         if tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != _SERVING:
             shard = self.shards[number] = OldShard(_STAGING, num)
@@ -246,16 +256,15 @@ class OldMachine:
             case [int(gid), list()] if tag == _FREEZE and shard.state == _SERVING and num > shard.num:
                 if gid != NOBODY or not shard.totals.rows:
                     shard.state, shard.num, shard.target = _FROZEN, num, gid
-            case [shard.position, bytes(entries)] if tag == _CHUNK and staging and entries:
-                items = array(loads(entries))
+            case [shard.position, bytes()] if tag == _CHUNK and staging:
                 for shard.position, payload in zip(items[::2], items[1::2], strict=True):
                     if shard.position[0] == 0:
                         shard.set(shard.position[1:], payload)
                     else:
-                        shard.sessions[int.from_bytes(shard.position[1:])] = _Session.decode(payload)
-            case [[rows, _, bytes(digest), sessions, _, tick, horizon, bytes(last)]] if tag == _INSTALL and staging:
-                staged = (*shard.totals, len(shard.sessions), shard.position)
-                if staged == (rows, int.from_bytes(digest), sessions, last):
+                        shard.add_session(shard.position[1:], payload)
+            case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _INSTALL and staging:
+                wanted = (rows, int.from_bytes(of_rows)), (sessions, int.from_bytes(of_sessions)), last
+                if (shard.totals, shard.arrived, shard.position) == wanted:
                     shard.state, shard.tick, shard.horizon = _SERVING, tick, horizon
                 elif shard.position >= last:
                     self.shards[number] = OldShard(_STAGING, num)
@@ -280,7 +289,7 @@ def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
         if name == scope:
             shard.tick, shard.horizon, sessions = struct.unpack_from(">QQQ", record)
         else:
-            shard.sessions[int.from_bytes(name[len(scope) :])] = _Session.decode(record)
+            shard.add_session(name[len(scope) :], record)
     if Totals.of((1, row_hash(*row)) for row in shard.rows()) != shard.totals or len(shard.sessions) != sessions:
         raise StoreError(f"the rows or sessions of shard {int.from_bytes(key)} are not those that its record counts")
     return shard

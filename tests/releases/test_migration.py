@@ -25,6 +25,7 @@ from shardkv.tools.rolling_upgrade import stored_level
 from shardkv.tools.serve import serve
 from shardkv.tools.settings import need_manifest, read_settings
 from shardkv.tools.toml_file import TomlTable
+from shardkv.versioned import row_hash
 from tests.releases.stored import FIRST, HERE, call, expected, on_disk, unpack
 
 MOVES = ("move.freeze.done", "move.copy.done", "move.install.done", "move.delete.done")
@@ -144,6 +145,21 @@ def test_a_repeated_write_takes_effect_once_also_after_its_session_has_gone():
     machine.apply(first)
     assert 1 not in machine.shards[0].sessions
     assert [*machine.shards[0].rows()] == [(b"key", (1).to_bytes(8) + b"first")]
+
+
+def test_a_copy_is_served_only_if_it_is_what_its_source_has():
+    machine, row = OldMachine(None, 1), (7).to_bytes(8) + b"value"
+
+    def state_after(*command):
+        machine.apply(Operation(0, 0, 0, 0, dumps(list(command))))
+        return machine.shards[0].state, machine.shards[0].totals.rows
+
+    summary = [1, 8, row_hash(b"key", row).to_bytes(16), 0, bytes(16), 0, 0, b"\0key"]
+    assert state_after(17, 0, 1, b"", dumps([b"\0key", row])) == (1, 1)
+    assert state_after(18, 0, 1, [*summary[:4], b"other sessions..", *summary[5:]]) == (1, 0)
+    assert state_after(17, 0, 1, b"", dumps([b"\0key", row])) == (1, 1)
+    assert state_after(17, 0, 1, b"\0key", dumps([b"\0before", row])) == (1, 1)
+    assert state_after(18, 0, 1, summary) == (2, 1)
 
 
 # --- which log counts ------------------------------------------------------------------------------------------------
