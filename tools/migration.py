@@ -57,6 +57,7 @@ from shardkv.store.records import prefix_stop, u64
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster import ClusterError, LocalCluster, Tell
 from shardkv.tools.inspect.directory import open_peer, structure_findings
+from shardkv.tools.inspect.reader import Unreadable, ask
 from shardkv.tools.inspect.verify import verify_peer
 from shardkv.tools.processes import free_ports, is_locked
 from shardkv.tools.settings import (
@@ -334,8 +335,10 @@ def _read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _Old
 
     def opened(kind: str, tables: tuple[str, ...]) -> ReadTxn:
         path = directory / kind
-        for finding in structure_findings(path):  # before LMDB, which may die of it
-            raise StoreError(finding)
+        try:
+            list(ask("probe", path, tables=tables))  # damage can kill the process that reads it
+        except Unreadable as error:
+            raise StoreError(error.why) from error
         txn = stack.enter_context(stack.enter_context(closing(LmdbEngine.open_readonly(path, tables))).read())
         stamp = read_stamp(txn, str(path))
         own = peer.stamp or replace(stamp, cluster=cluster or stamp.cluster, gid=gid, peer=number)
@@ -849,6 +852,7 @@ def _decide(folder: Path) -> None:
     for path in (folder / FILE, *_peer_paths(folder, ".toml")):
         if path.exists():
             sync_file(Path(shutil.copy(path, old)))
+    sync_directory(old)
     _move([path for path in (*_peer_paths(folder), folder / "logs") if os.path.lexists(path)], old)
     names = (KEPT if number == 1 else f"{KEPT}-{number}" for number in count(1))
     kept = next(folder / name for name in names if not os.path.lexists(folder / name))

@@ -189,9 +189,15 @@ class Welcome:
         return frame(dumps(row if self.limits == PROTOCOL_LIMITS else [*row, list(self.limits)]))
 
 
+_FIRST_RELEASE_FIELDS = 4
+"""Of the answer to a handshake."""
+
+
 def decode_welcome(body: bytes) -> Welcome:
     """Raises `FrameError`."""
     row = _handshake(body)
+    if len(row) == _FIRST_RELEASE_FIELDS:
+        raise FrameError("the peer runs the first release: stop its cluster, and run `shardkv upgrade --dir DIR` there")
     answer, reason, cluster, nonce, proof = _fields(row, 7)
     if type(answer) is not int or type(reason) is not str or any(type(t) is not bytes for t in (cluster, nonce, proof)):
         raise FrameError("no answer to a handshake")

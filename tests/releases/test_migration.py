@@ -1,6 +1,7 @@
 """`shardkv upgrade` on the data of the first release. `write_first_cases.py` has stored the small clusters."""
 
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -16,9 +17,11 @@ from shardkv.raftlog import storage
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations
 from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.net.frames import MAGIC, FrameError, decode_welcome
 from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools import migration
+from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.inspect.export import restore_peer
 from shardkv.tools.migration import OldMachine, old_shard_of
 from shardkv.tools.rolling_upgrade import stored_level
@@ -186,6 +189,15 @@ def test_what_a_group_survives_is_migrated(top):
     (folder / "server-2-0/log/data.mdb").write_bytes((folder / "server-2-0/log/data.mdb").read_bytes()[:20_000])
     call("upgrade", "--dir", folder)
     assert on_disk(folder) == of_part(top)
+
+
+def test_damage_that_kills_its_reader_is_passed_over(top):
+    """The file ends inside a long value. The check of the pages does not see that."""
+    state = top / "cluster/server-1-0/state"
+    os.truncate(state / "data.mdb", 72_203)
+    assert not structure_findings(state)
+    call("upgrade", "--dir", top / "cluster")
+    assert on_disk(top / "cluster") == of_part(top)
 
 
 def recovering(directory):
@@ -399,6 +411,18 @@ def test_inspect_names_the_way_on(cases, monkeypatch):
         verb, *rest = command.split()
         assert WAY_ON in call("inspect", verb, peer, *rest, code=3).splitlines()[0], command
     assert contents(cases) == before
+
+
+def test_an_old_export_is_no_start_for_a_replay(top, cases):
+    call("upgrade", "--dir", cases / "kvsrv")
+    export = ("--export", top / "exports/server-1-0.skv")
+    said = call("inspect", "replay", cases / "kvsrv/server-1-0", "--to-index", 1, *export, code=3)
+    assert "server-1-0.skv is of the first release" in said
+
+
+def test_a_running_old_peer_is_recognised_by_its_answer():
+    with pytest.raises(FrameError, match=WAY_ON):
+        decode_welcome(dumps([MAGIC, 2, 1, "another protocol"]))
 
 
 async def test_an_old_kvsrv_is_not_opened_as_a_folder(cases):

@@ -112,6 +112,5 @@ def test_settings_without_data_start_a_cluster(top, monkeypatch):
         assert call("get", "a").split()[0] == "b"
 
 
-@pytest.mark.parametrize("top", [release for release in RELEASES if release != FIRST], indirect=True)
 def test_a_history_is_still_legal(top):
     call("check", top / "history.jsonl")

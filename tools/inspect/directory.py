@@ -14,7 +14,7 @@ import os
 import shutil
 import struct
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -248,6 +248,15 @@ def open_log(directory: Path) -> Iterator[OpenPeer]:
         with log.read() as txn:
             stamp = read_stamp(txn, str(path))
         yield OpenPeer(directory, {"log": stamp}, {"log": log}, has_owner(path), trouble)
+
+
+def probe(path: Path, tables: list[str]) -> dict[str, int]:
+    """Read every record of a stopped environment. If this process survives that, another one can read it too. Returns
+    {damaged}: how many records fail their check. Raises `StoreError` if its pages are damaged."""
+    for finding in structure_findings(path):
+        raise StoreError(finding)
+    with closing(LmdbEngine.open_readonly(path, tables)) as engine:
+        return {"damaged": sum(1 for table in tables for _ in engine.damaged(table))}
 
 
 def _opened(stack: ExitStack, path: Path, tables: tuple[str, ...]) -> LmdbEngine:

@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from shardkv import versioned
 from shardkv.config import shard_of
+from shardkv.first_format import is_old_peer
 from shardkv.kv_machine import VersionedMachine
 from shardkv.protocol import (
     Command,
@@ -151,6 +152,8 @@ def start(peer: OpenPeer, here: Reach, export: Path | None, shards: int | None) 
 
 def _imported(peer: OpenPeer, export: Path, folder: Path) -> Reach:
     import_peer(export, folder)
+    if is_old_peer(folder):
+        raise FormatMismatch(f"{export} is of the first release: `shardkv inspect import` it, then `shardkv upgrade`")
     with open_peer(folder) as imported:
         theirs, ours = imported.stamp, peer.stamp
         if (theirs.cluster, theirs.gid) != (ours.cluster, ours.gid):

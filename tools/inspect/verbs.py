@@ -66,6 +66,7 @@ VERBS = {
     "move": Verb("export:import_peer", over_network=False),
     "copy": Verb("export:copy_peer", over_network=False),
     "repair": Verb("repair:repair_peer", over_network=False),
+    "probe": Verb("directory:probe", over_network=False),
 }
 
 FILES = ("export", "machine")
