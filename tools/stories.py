@@ -15,12 +15,14 @@ from pathlib import Path
 
 import trio
 
+from shardkv.client import Client
 from shardkv.errors import KvError
 from shardkv.group_machine import GroupMachine
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.state import Follower
 from shardkv.raftlog.storage import LOG_TABLES, format_of, index_key, read_entries
 from shardkv.raftlog.types import LEVEL, EntryKind
+from shardkv.router import GroupFinder
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -120,12 +122,24 @@ LIMITS = NodeLimits(batch_operations=1, flush_idle_s=0.1)
 
 async def puts(cluster: SimCluster, prefix: str, count: int, deadline_s: float = 10.0) -> int:
     """Put `prefix-0`, `prefix-1` and so on, one after another. Returns how many were acknowledged."""
-    client, acknowledged = cluster.client(deadline_s=deadline_s), 0
+    return await _puts_of(cluster.client(deadline_s=deadline_s), prefix, count)
+
+
+async def _puts_of(client: Client, prefix: str, count: int) -> int:
+    acknowledged = 0
     for number in range(count):
         with suppress(KvError):
             await client.put(f"{prefix}-{number}", b"value %d" % number)
             acknowledged += 1
     return acknowledged
+
+
+async def _get_ready(client: Client) -> None:
+    """Let a client ask what it asks before its first write to each shard. A leader without a majority would not tell it."""
+    assert client._session is not None
+    for shard in range(await client._shards(None)):
+        finder = GroupFinder(client._router, shard)
+        await client._session.of(await finder.start()).enter(finder, urgent=False)
 
 
 def names(gid: int = GROUP) -> list[str]:
@@ -225,11 +239,13 @@ async def partitioned_leader(world: SimWorld, cluster: SimCluster) -> None:
     group = cluster.group(GROUP)
     old = await group.wait_leader()
     others = [peer for peer in PEERS if peer != old]
+    client = cluster.client(deadline_s=0.1)
+    await _get_ready(client)
     for peer in others:
         world.net.block(group.names[old], group.names[peer])
         world.net.block(group.names[peer], group.names[old])
     hold_back(group, others[1])
-    await puts(cluster, "lost", 4, deadline_s=0.1)
+    await _puts_of(client, "lost", 4)
     await until(lambda: any(peer in group.leaders() for peer in others))
     await puts(cluster, "evening", 10)
     await trio.sleep(0.5)
