@@ -6,7 +6,7 @@ node (`shardkv.raftlog.node`) does it. While the disk works, the core goes on: h
 never wait for an fsync.
 
 This module takes the input to the rules of each role (`election`, `follower`, `leadership`), and decides what may
-leave when.
+leave when. `rollback` has the rules for a peer that went back in time.
 
 A *promise* is something that other peers rely on, even if this one crashes: a request for votes, a granted vote, the
 acknowledgement of entries or of a snapshot. A peer's vote for itself is one too. The rules for promises and for all
@@ -34,7 +34,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, assert_never
 
-from shardkv.raftlog import election, follower, leadership
+from shardkv.raftlog import election, follower, leadership, rollback
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
@@ -224,18 +224,13 @@ class RaftCore:
                 if election.on_vote_reply(state, sender, message, now):
                     self._on_won(now)
             case AppendEntries() | Heartbeat() | SnapshotChunk():
-                assert not isinstance(state.role, Leader), f"two leaders in term {state.term}: {state.me}, {sender}"
-                self._from_leader(sender, message, now)
-            case AppendReply():
                 if isinstance(state.role, Leader):
-                    leadership.on_append_reply(state, state.role, sender, message, now)
-            case HeartbeatReply():
+                    rollback.on_second_leader(state, sender, now)
+                else:
+                    self._from_leader(sender, message, now)
+            case AppendReply() | HeartbeatReply() | SnapshotReply():
                 if isinstance(state.role, Leader):
-                    leadership.on_heartbeat_reply(state, state.role, sender, message, now)
-            case SnapshotReply():
-                if isinstance(state.role, Leader):
-                    leadership.on_snapshot_reply(state, state.role, sender, message, now)
-                    state.snapshots.append(Envelope(sender, state.me, message))
+                    self._from_follower(state.role, sender, message, now)
             case TransferNow():
                 if state.may_lead and now >= state.quiet_until and not isinstance(state.role, Leader):
                     state.mark("transfer received")
@@ -253,6 +248,23 @@ class RaftCore:
                 follower.on_heartbeat(self.state, sender, message, now)
             case SnapshotChunk():
                 follower.on_snapshot_chunk(self.state, sender, message, now)
+
+    def _from_follower(
+        self, leader: Leader, sender: PeerId, message: AppendReply | HeartbeatReply | SnapshotReply, now: float
+    ) -> None:
+        state = self.state
+        if rollback.is_from_the_future(state, leader, message):
+            rollback.resign(state, now)
+        elif isinstance(message, AppendReply):
+            leadership.on_append_reply(state, leader, sender, message, now)
+            if message.match is None:
+                rollback.on_refusal(state, leader, sender, message)
+        elif isinstance(message, HeartbeatReply):
+            leadership.on_heartbeat_reply(state, leader, sender, message, now)
+            rollback.on_heartbeat_reply(state, leader, sender, message)
+        else:
+            leadership.on_snapshot_reply(state, leader, sender, message, now)
+            state.snapshots.append(Envelope(sender, state.me, message))
 
     def _on_won(self, now: float) -> None:
         state = self.state
@@ -393,7 +405,7 @@ class RaftCore:
         forgotten it, so it does not vote in this term again.
         """
         state = self.state
-        if state.needs_snapshot or state.installing is not None:
+        if state.needs_snapshot or state.installing is not None or state.went_back:
             return
         if min(state.stable_id(), state.log.id_at(state.commit)) >= state.recover_to:
             state.mode = Mode.VOTER
@@ -410,6 +422,8 @@ class RaftCore:
         state.durability.hard_changed()
         state.reset_election_timer(now)
         state.note("formed")
+        if state.formed_before:
+            rollback.go_back(state)
 
     def storage_failed(self) -> None:
         """The disk failed or hangs: do not lead, campaign or vote any more. The node exits."""

@@ -8,6 +8,7 @@ message is old or short. It never removes a committed entry.
 
 from __future__ import annotations
 
+from shardkv.raftlog import rollback
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
 from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
@@ -65,13 +66,19 @@ def on_append_entries(state: CoreState, sender: PeerId, message: AppendEntries, 
     term = state.log.term_at(prev.index)
     if term != prev.term:
         assert term is not None
-        assert prev.index > state.commit, f"{prev} conflicts with the committed term {term}"
-        _refuse(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
+        if prev.index <= state.commit:
+            rollback.lacks_committed(state, sender, LogId(term, prev.index))
+        else:
+            _refuse(state, sender, message, state.log.first_index_of_term(prev.index, state.commit), term)
+        return
+    if prev.index < state.log.last.index and rollback.contradicts(state, sender, entries, now):
         return
     _take(state, entries)
     match = message.prev.index + len(message.entries)
     role.match = max(role.match, match)
     state.raise_commit(min(message.commit, match))
+    if not message.entries and message.commit and state.went_back:
+        rollback.on_release(state, message.prev)
     reply = AppendReply(state.term, match, context=message.context, counts=state.mode is Mode.VOTER)
     state.promise(sender, reply, match)
 
@@ -90,10 +97,15 @@ def _take(state: CoreState, entries: tuple[Entry, ...]) -> None:
 
 def _refuse(state: CoreState, sender: PeerId, message: AppendEntries, hint: int, conflict_term: int) -> None:
     state.mark("append refused")
+    if not message.entries:
+        rollback.on_lacking(state, message.prev)
     reply = AppendReply(
         state.term, None, message.prev.index, hint, conflict_term, message.context, state.mode is Mode.VOTER
     )
-    state.send(sender, reply)
+    if message.entries:
+        state.send(sender, reply)
+    else:  # a promise, because the leader forgets its proof
+        state.promise(sender, reply)
 
 
 def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: float) -> None:
@@ -108,11 +120,16 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     state.keep_from = message.keep_from
     if message.time_ms:
         state.hear_time(message.time_ms)
+    last = state.log.last
+    if message.commit > last.index and state.mode is Mode.VOTER:
+        rollback.go_back(state)
     if state.installing is None:
-        # A recovering peer may have lost what it had acknowledged: only entries from this leader count.
-        held = state.log.last.index if state.mode is Mode.VOTER else role.match
+        # This peer may have lost what it had acknowledged, and have an old tail there: only this leader's log counts.
+        held = last.index if last.term == state.term else role.match
         state.raise_commit(min(message.commit, held))
     _answer(state, sender, role, message.context)
+    if state.went_back:
+        rollback.report(state, sender, message.context)
 
 
 def _answer(state: CoreState, leader: PeerId, role: Follower, context: int) -> None:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.messages import AppendReply, HeartbeatReply, RequestVote, SnapshotReply, VoteReply
+from shardkv.raftlog.rollback import WENT_BACK
 from shardkv.raftlog.state import Candidate, CoreState, Effects, Leader, Progress, SendMode, quorum_value
 from shardkv.raftlog.types import Entry, LogId, PeerId, Role
 
@@ -324,12 +325,20 @@ class GroupWitness:
         """The latest term that had a leader."""
         self.committed: dict[int, Entry] = {}
         self.committed_in: dict[int, int] = {}
+        self.put_back: dict[PeerId, LogId] = {}
+        """The peers that were put back in time and are not filled again yet, each with what it had acknowledged. No other
+        may believe that it went back."""
+        self._went_back: dict[PeerId, tuple[int, int]] = {}  # peer -> (boot, how often it has believed that since)
         self._seen: dict[tuple[PeerId, int], int] = {}  # (peer, boot) -> compared up to this index
 
     def observe(self, core: RaftCore) -> None:
         """Check a core after a step: one leader per term, no committed entry changes, and each leader has all
-        committed entries."""
+        committed entries. A peer believes that it went back in time only if it did."""
         state = core.state
+        if state.forked:
+            raise _broken(core, state.forked)
+        if WENT_BACK in state.marks:
+            self._check_went_back(core)
         if isinstance(state.role, Leader) and self.leaders.get(state.term) != state.me:
             other = self.leaders.setdefault(state.term, state.me)
             self.latest = max(self.latest, state.term)
@@ -350,6 +359,17 @@ class GroupWitness:
     def forget(self, peer: PeerId) -> None:
         """The peer starts again with an empty disk."""
         self._seen = {key: upto for key, upto in self._seen.items() if key[0] != peer}
+
+    def _check_went_back(self, core: RaftCore) -> None:
+        state = core.state
+        count = (state.boot, state.marks[WENT_BACK])
+        if count != self._went_back.get(state.me) and state.me not in self.put_back:
+            raise _broken(core, "it believes that it went back in time, but nobody has put it back")
+        self._went_back[state.me] = count
+        owed = self.put_back.get(state.me)
+        spare = state.membership.quorum < len(state.membership.voters)
+        if owed is not None and spare and state.electable and state.stable_id() < owed:
+            raise _broken(core, f"it knows that it went back in time, and may vote without {owed}")
 
     def _check_complete(self, core: RaftCore) -> None:
         state = core.state

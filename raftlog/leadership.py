@@ -42,7 +42,12 @@ def become_leader(state: CoreState, now: float) -> None:
     state.terms_without_leader = 0
     state.note("leader", state.me)
     refresh_members(state, leader, now)
-    _append(state, leader, [Proposal(dumps([state.me, state.boot]), 0, EntryKind.NOOP)])
+    append_empty(state, leader)
+
+
+def append_empty(state: CoreState, leader: Leader) -> LogId:
+    """Append an entry without a command."""
+    return _append(state, leader, [Proposal(dumps([state.me, state.boot]), 0, EntryKind.NOOP)])[0]
 
 
 def refresh_members(state: CoreState, leader: Leader, now: float) -> None:
@@ -183,6 +188,8 @@ def on_entries_read(
     if progress is None or not progress.reading:
         return
     progress.reading = False
+    if prev.index <= progress.match:
+        progress.acknowledged = max(progress.acknowledged, prev)
     if not entries:
         progress.probe(progress.match + 1)
         progress.probe_sent = LOST_PROBE
@@ -222,7 +229,7 @@ def on_append_reply(state: CoreState, leader: Leader, sender: PeerId, message: A
         _advance(state, leader, progress, message.match)
         return
     if progress.send_mode is SendMode.SNAPSHOT or message.prev_index <= progress.match:
-        # An old refusal. If the peer has lost entries that it had acknowledged, its reply to the next heartbeat says so.
+        # An old refusal. Whether the peer has lost entries that it had acknowledged, `shardkv.raftlog.rollback` finds out.
         return
     if progress.send_mode is SendMode.PROBE and message.prev_index != progress.next - 1:
         return
@@ -252,9 +259,6 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
         progress.probe(progress.next if progress.send_mode is SendMode.PROBE else message.received + 1)
     if message.match > progress.match:
         _advance(state, leader, progress, message.match)
-    elif message.match < progress.match and not message.counts and progress.send_mode is not SendMode.SNAPSHOT:
-        state.mark("acknowledgement lost")
-        progress.forget(message.match, state.log.last.index)
     if message.needs_snapshot and progress.send_mode is not SendMode.SNAPSHOT:
         state.snapshot_wanted.append(sender)
 
@@ -267,12 +271,13 @@ def on_snapshot_reply(state: CoreState, leader: Leader, sender: PeerId, message:
     progress.heard = now
     if message.installed:
         progress.matched(message.snapshot[1].index)
+        progress.acknowledged = max(progress.acknowledged, message.snapshot[1])
         maybe_commit(state, leader)
 
 
 def _heard(state: CoreState, leader: Leader, progress: Progress, context: int, counts: bool, now: float) -> None:
     progress.heard = now
-    progress.counts = counts
+    progress.counts = counts and not progress.release_at
     if context > progress.context:
         progress.context = context
         progress.lease_from = leader.context_sent.get(context, progress.lease_from)
@@ -290,6 +295,8 @@ def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -
         took_s = state.now - oldest.at
         # Only a part was acknowledged, or the append was sent again: it took at least as long as the last one.
         progress.took_s = took_s if oldest.last <= match else max(took_s, progress.took_s)
+    if match > progress.match and match >= state.log.base.index:
+        progress.acknowledged = state.log.id_at(match)
     progress.matched(match)
     maybe_commit(state, leader)
 
@@ -356,7 +363,7 @@ def end_idle(state: CoreState, leader: Leader) -> None:
 
 def broadcast(state: CoreState, leader: Leader, now: float) -> None:
     """Send a heartbeat to all other peers."""
-    leader.context_for_all = _new_context(leader, now)
+    leader.context_for_all = new_context(leader, now)
     _send_heartbeats(state, leader, sorted(leader.progress.items()), leader.context)
 
 
@@ -368,7 +375,8 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
         state.send(peer, Heartbeat(state.term, commit, context, leader.keep_from, idle, time_ms))
 
 
-def _new_context(leader: Leader, now: float) -> int:
+def new_context(leader: Leader, now: float) -> int:
+    """The number of a new heartbeat round, which is sent now."""
     leader.context += 1
     leader.context_sent[leader.context] = now
     oldest = min((p.context for p in leader.progress.values()), default=leader.context)
@@ -441,7 +449,7 @@ def begin_round(state: CoreState, leader: Leader, now: float) -> None:
     if asked is None:
         broadcast(state, leader, now)
     else:
-        _send_heartbeats(state, leader, asked, _new_context(leader, now))
+        _send_heartbeats(state, leader, asked, new_context(leader, now))
     leader.rounds.append(ReadRound(leader.context, state.commit, now, tokens))
     confirm_reads(state, leader)
 

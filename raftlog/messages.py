@@ -45,7 +45,7 @@ class VoteReply:
 @dataclass(frozen=True, slots=True)
 class AppendEntries:
     """Entries that follow `prev` (section 5.3). `commit` is the leader's commit index. `context` numbers the leader's
-    heartbeat rounds; the reply repeats it."""
+    heartbeat rounds; the reply repeats it. Without entries it is a check or a release (`shardkv.raftlog.rollback`)."""
 
     term: int
     prev: LogId
@@ -62,6 +62,8 @@ class AppendReply:
     match: int | None
     """The follower's log equals the leader's up to here, and is durable. None if the follower has no entry `prev`."""
     prev_index: int = 0
+    """After a refusal: the index of `prev`. With 0 it is no refusal, but says that a peer went back in time
+    (`shardkv.raftlog.rollback`)."""
     hint: int = 0
     """After a refusal: where the leader should look next. It is the first index of the follower's conflicting term,
     or the index after the follower's last entry."""

@@ -348,6 +348,8 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
     to = max(hard.highest, hard.log_end, known, hard.recover_to)
     if hard.highest == ZERO:  # format 1 has no `highest`
         to = max(to, LogId(hard.term, found.last))
+    if hard.mode is Mode.RECOVERING and hard.recover_to == ZERO:  # it went back in time, and still needs its release
+        return replace(hard, highest=to)
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 
 

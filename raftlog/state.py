@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.group_clock import VoterTime
 from shardkv.raftlog.log import LogView
-from shardkv.raftlog.messages import Envelope, Message
+from shardkv.raftlog.messages import AppendEntries, Envelope, Message
 from shardkv.raftlog.types import ZERO, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, Role
 
 INFINITY = float("inf")
@@ -175,6 +175,15 @@ class Progress:
     """The entries at `next` are being read from the disk."""
     inflight: deque[SentAppend] = field(default_factory=deque)
     inflight_bytes: int = 0
+    acknowledged: LogId = ZERO
+    """The position at `match`, or an earlier one while the term there is not known. This field and the next three are
+    for `shardkv.raftlog.rollback`."""
+    check: AppendEntries | None = None
+    """The last check that was sent."""
+    release_at: int = 0
+    """The peer went back in time. It does not count until it has this entry, and the others have committed it."""
+    released: int = 0
+    """The latest heartbeat round when the last release was sent."""
 
     def may_lead(self, heard_after: float) -> bool:
         """The peer was heard after this time, and nothing prevents it from leading."""
@@ -218,11 +227,12 @@ class Progress:
         self.inflight.clear()
         self.inflight_bytes = 0
 
-    def forget(self, match: int, last: int) -> None:
-        """A recovering peer has the log only up to `match`. Look for the agreement again, beginning at the last
-        entry."""
-        self.match = match
-        self.probe(last)
+    def forget(self, last: int) -> None:
+        """The peer has lost entries that it had acknowledged. Look for the agreement again, beginning at the last entry,
+        unless it is getting a snapshot."""
+        self.match, self.acknowledged, self.check = 0, ZERO, None
+        if self.send_mode is not SendMode.SNAPSHOT:
+            self.probe(last)
 
 
 def quorum_value(membership: Membership, values: Iterable[tuple[PeerId, float]]) -> float:
@@ -435,6 +445,10 @@ class CoreState:
         self.recover_to = hard.recover_to
         self.highest = max(hard.highest, self.log.last)
         self.needs_snapshot = initial.needs_snapshot
+        self.formed_before = False
+        """This peer is forming, but has acknowledged entries that it does not have (`shardkv.raftlog.rollback`)."""
+        self.forked = ""
+        """How the group has contradicted its own history, if this peer has seen that since its start."""
         self.commit = max(min(hard.commit, self.log.last.index), initial.applied.index)
         self.delivered = self.applied = initial.applied.index
         self.first_stored = initial.base.index + 1
@@ -504,6 +518,11 @@ class CoreState:
         """The hard state to save, with this commit index."""
         ends = self.durability.log_end
         return HardState(self.term, self.vote, commit, self.mode, self.recover_to, self.highest, ends)
+
+    @property
+    def went_back(self) -> bool:
+        """This peer went back in time, and waits for a leader to release it (`shardkv.raftlog.rollback`)."""
+        return self.mode is Mode.RECOVERING and self.recover_to == ZERO
 
     @property
     def electable(self) -> bool:

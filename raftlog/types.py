@@ -39,7 +39,8 @@ class EntryKind(IntEnum):
     """What an entry contains."""
 
     NOOP = 0
-    """The first entry of a leader's term. The data is CBOR: [leader, how often it has started]."""
+    """The first entry of a leader's term, or the one that a peer waits for which went back in time. The data is CBOR:
+    [leader, how often it has started]."""
     COMMAND = 1
     """Operations for the state machine (see `shardkv.raftlog.machine`)."""
     MEMBERSHIP = 2
@@ -163,7 +164,8 @@ class HardState:
     commit: int = 0
     mode: Mode = Mode.VOTER
     recover_to: LogId = ZERO
-    """A recovering peer counts again when its log reaches this position."""
+    """A recovering peer counts again when its log reaches this position. `ZERO` if it went back in time, and its leader
+    has not named the position yet (`shardkv.raftlog.rollback`)."""
     highest: LogId = ZERO
     """The greatest position that was ever durable on this disk. Everything that the peer has acknowledged is at or
     below it."""

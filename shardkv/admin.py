@@ -54,6 +54,7 @@ from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.membership import ReplacementRefused, admit_replacement
 from shardkv.raftlog.net.base import Request, RpcClient
+from shardkv.raftlog.rollback import WENT_BACK
 from shardkv.raftlog.types import LEVEL, Mode
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
 from shardkv.version import VERSION
@@ -100,9 +101,17 @@ async def answer_upgrade(level: Level, request: Request) -> None:
         request.reply([int(Code.OK)])
 
 
+WAS_OLD = "went back in time: it lacked entries that it had acknowledged"
+"""The line in `repaired` of a peer that has found this out since its start (`shardkv.raftlog.rollback`)."""
+
+
 def health(node: Node, shortage: str = "") -> str:
     """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
     state, comparison = node.core.state, node.comparison
+    if state.forked:
+        return f"writes may be lost: {state.forked}. Did a peer vote from an old copy?"
+    if state.went_back:
+        return "went back in time: it may vote again when a majority of the others has filled it"
     if state.needs_snapshot:
         return "no state: waits for a snapshot"
     if state.mode is Mode.FORMING:
@@ -247,7 +256,7 @@ class Admin:
             "agreed": list(host.node.comparison.agreed),
             "recover_to": None if status.recover_to is None else list(status.recover_to),
             "needs_snapshot": status.needs_snapshot,
-            "repaired": list(host.repaired),
+            "repaired": [*host.repaired, *([WAS_OLD] if WENT_BACK in host.node.core.state.marks else [])],
             "scrub": {
                 "records": host.scrub.records,
                 "rounds": host.scrub.rounds,

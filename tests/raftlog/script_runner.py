@@ -14,6 +14,12 @@
     transfer 0 1            peer 0 is asked to hand over to peer 1
     wake 1                  peer 1 ends the silence of an idle group
     crash 0, restart 0      what was not saved is lost
+    delay 0->1, late 0->1   keep what waits aside; deliver a copy of all that was kept aside
+    copy 1                  remember peer 1's disk and process
+    put_back 1              peer 1 starts from the disk that was remembered
+    restore 1               the process that was remembered goes on, with its disk
+    unwatched               do not check the group as a whole: it is going to lose writes
+    quiet, loud             do not print what the cores hand out; print it again
     show                    the state of everybody
 
 Each command is echoed with what it made the cores hand out.
@@ -21,6 +27,7 @@ Each command is echoed with what it made the cores hand out.
 
 from __future__ import annotations
 
+from copy import deepcopy
 from random import Random
 
 from shardkv.raftlog.config import RaftConfig
@@ -29,7 +36,18 @@ from shardkv.raftlog.invariants import GroupWitness, check
 from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.storage import EMPTY, bootstrap_entry
-from shardkv.raftlog.types import ZERO, Entry, EntryKind, HardState, InitialState, LogId, Member, Membership, Proposal
+from shardkv.raftlog.types import (
+    ZERO,
+    Entry,
+    EntryKind,
+    HardState,
+    InitialState,
+    LogId,
+    Member,
+    Membership,
+    Mode,
+    Proposal,
+)
 
 
 class Peer:
@@ -66,6 +84,9 @@ class Script:
         self.auto = True
         self.out: list[str] = []
         self.witness = GroupWitness()
+        self.watched = self.printing = True
+        self.delayed: dict[tuple[int, int], list[Envelope]] = {}
+        self.copies: dict[int, Peer] = {}
 
     def run(self, text: str) -> str:
         """The script with its output in place of the old one (lines that begin with a space)."""
@@ -79,7 +100,8 @@ class Script:
         return "\n".join(self.out) + "\n"
 
     def say(self, text: str) -> None:
-        self.out.append(f"  {text}")
+        if self.printing:
+            self.out.append(f"  {text}")
 
     def core(self, peer: str | int) -> RaftCore:
         found = self.peers[int(peer)].core
@@ -138,6 +160,16 @@ class Script:
         a, b = which.split("->")
         self.wires[int(a), int(b)] = []
 
+    def delay(self, which: str) -> None:
+        a, b = map(int, which.split("->"))
+        self.delayed.setdefault((a, b), []).extend(self.wires.pop((a, b)))
+
+    def late(self, which: str) -> None:
+        a, b = map(int, which.split("->"))
+        for envelope in self.delayed[a, b]:
+            self.core(b).step(envelope, self.now)
+        self.settle(b)
+
     def save(self, peer: str) -> None:
         self._saved(self.peers[int(peer)])
         self.settle(int(peer))
@@ -175,6 +207,29 @@ class Script:
         self.peers[int(peer)].start(self.now)
         self.settle(int(peer))
 
+    def copy(self, peer: str) -> None:
+        self.copies[int(peer)] = deepcopy(self.peers[int(peer)])
+
+    def restore(self, peer: str) -> None:
+        me = int(peer)
+        self.crash(peer)
+        self.witness.put_back[me] = self.peers[me].entries[-1].id
+        self.witness.forget(me)
+        self.peers[me] = deepcopy(self.copies[me])
+
+    def put_back(self, peer: str) -> None:
+        self.restore(peer)
+        self.restart(peer)
+
+    def unwatched(self) -> None:
+        self.watched = False
+
+    def quiet(self) -> None:
+        self.printing = False
+
+    def loud(self) -> None:
+        self.printing = True
+
     def show(self) -> None:
         for peer in self.peers:
             if peer.core is None:
@@ -182,9 +237,10 @@ class Script:
                 continue
             s = peer.core.state
             log = " ".join(str(s.log.term_at(i)) for i in range(1, s.log.last.index + 1))
+            mode = " went back" if s.went_back else "" if s.mode is Mode.VOTER else f" {s.mode.name.lower()}"
             self.say(
                 f"{peer.me}: {s.role_name.name.lower()} term {s.term} vote {s.vote} log [{log}] stable "
-                f"{s.durability.stable} commit {s.commit} applied {s.applied}"
+                f"{s.durability.stable} commit {s.commit} applied {s.applied}{mode}{s.forked and ': '}{s.forked}"
             )
 
     # --- what comes out ------------------------------------------------------------------------------------------
@@ -206,7 +262,8 @@ class Script:
                 for read in effects.reads:
                     self.say(f"{me} answers {read.token}: {'read' if read.ready else 'not leader'}")
                 check(core)
-                self.witness.observe(core)
+                if self.watched:
+                    self.witness.observe(core)
             if peer.save is None or not self.auto:
                 return
             self._saved(peer)

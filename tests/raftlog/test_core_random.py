@@ -103,7 +103,7 @@ def test_stable_raised_over_a_truncation_is_found(monkeypatch: pytest.MonkeyPatc
 
     original = Durability.truncated
     monkeypatch.setattr(Durability, "truncated", truncated)
-    assert found_within(20, first=250) is not None  # rare: 251 finds it, the one before is 242
+    assert found_within(20, first=280) is not None  # rare: 281 finds it
 
 
 def test_committing_an_older_term_by_counting_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

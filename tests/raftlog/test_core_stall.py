@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.messages import AppendReply, Envelope, HeartbeatReply, TransferNow
+from shardkv.raftlog.messages import Envelope, HeartbeatReply, TransferNow
 from shardkv.raftlog.types import Proposal, Role
 from tests.raftlog.script_runner import Script
 
@@ -14,13 +14,17 @@ STALL_S = RaftConfig().storage_stall_s
 SLOW_S = RaftConfig().storage_slow_s
 
 
-def leading_with_a_save_in_flight() -> tuple[Script, RaftCore]:
-    """Three peers, of which 0 leads and waits for its disk."""
+def leading_with_a_save_in_flight(saved_by: int | None = None) -> tuple[Script, RaftCore]:
+    """Three peers, of which 0 leads and waits for its disk. Another one may have acknowledged the entry."""
     played = Script()
     played.run("cluster 3\ntimeout 0\ndeliver all\ntick 0\ndeliver all\nauto off")
     core = played.core(0)
     core.propose_many([Proposal(b"x")], played.now)
-    assert core.take_effects().save is not None
+    effects = core.take_effects()
+    assert effects.save is not None
+    if saved_by is not None:
+        played.wires[0, saved_by] += [envelope for envelope in effects.send if envelope.to == saved_by]
+        played.run(f"deliver all\nsave {saved_by}\ndeliver all")
     return played, core
 
 
@@ -36,9 +40,8 @@ def run_until(played: Script, core: RaftCore, until: float, *, contact: bool = T
 
 
 def test_a_leader_whose_save_does_not_return_hands_over_stays_silent_and_is_given_up() -> None:
-    played, core = leading_with_a_save_in_flight()
+    played, core = leading_with_a_save_in_flight(saved_by=1)
     began = played.now
-    core.step(Envelope(1, 0, AppendReply(2, 3)), played.now)
     run_until(played, core, began + SLOW_S - 0.01)
     assert core.state.role_name is Role.LEADER
     run_until(played, core, began + SLOW_S, contact=False)
@@ -54,9 +57,8 @@ def test_a_leader_whose_save_does_not_return_hands_over_stays_silent_and_is_give
 
 
 def test_a_leader_with_a_slow_disk_hands_over_to_who_has_most_and_may_lead_again_once_the_disk_has_answered() -> None:
-    played, core = leading_with_a_save_in_flight()
+    played, core = leading_with_a_save_in_flight(saved_by=2)
     began = played.now
-    core.step(Envelope(2, 0, AppendReply(2, 3)), played.now)
     run_until(played, core, began + SLOW_S - 0.01)
     run_until(played, core, began + SLOW_S, contact=False)
     assert [e.to for e in core.take_effects().send if isinstance(e.message, TransferNow)] == [2]

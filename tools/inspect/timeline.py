@@ -133,6 +133,9 @@ _WORDS = {
     "leader": "leads term {term}",
     "follow": "follows peer {peer} in term {term}",
     "snapshot installed": "has installed a snapshot of the state",
+    "went back in time": "lacks entries that it had acknowledged: it went back in time",
+    "fills again": "fills a peer again that went back in time",
+    "forked": "sees that its group contradicts its own history: writes may be lost",
     "recovered": "has the entries again that it had lost, and votes again",
 }
 

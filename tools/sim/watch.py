@@ -87,6 +87,15 @@ class Watch:
         self.promised.pop((gid, peer), None)
         self.emptied(gid, peer)
 
+    def put_back(self, gid: int, peer: PeerId, acknowledged: LogId) -> None:
+        """The peer's disk is an old copy now. It has forgotten its promises, and may find that out until `filled`."""
+        self.forget(gid, peer)
+        self.groups[gid].put_back[peer] = acknowledged
+
+    def filled(self, gid: int, peer: PeerId) -> None:
+        """The peer that was put back has everything again."""
+        del self.groups[gid].put_back[peer]
+
     def emptied(self, gid: int, peer: PeerId) -> None:
         """The disk of a peer is empty now. Its promises still hold."""
         if gid in self.groups:

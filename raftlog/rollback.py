@@ -1,0 +1,205 @@
+"""A peer that went back in time: its directory is an old copy, or its virtual machine was restored.
+
+Such a peer has forgotten entries that it acknowledged, and perhaps votes. Nothing on its own disk shows that.
+
+**The rule of this module**: a peer that is *proved* to lack what it acknowledged does not vote, campaign or count,
+until it has an entry that was appended after the proof and committed without it.
+
+**The proof.** Let T be the leader's term. A follower acknowledges a position only when it is durable, and T too. It
+removes the entry only for the leader of a later term, and from then on ignores all messages of T. So in T it has the
+position for ever, whatever crashes. Two messages name a position that the leader has seen acknowledged:
+
+* A heartbeat's `commit`. It proves the loss if the follower's log is shorter.
+* A *check*, which proves it if the log does not have that very position. The leader sends one when a reply to a
+  heartbeat shows less than the peer has acknowledged. Such a reply proves nothing: it may be late, or come after a
+  restart. Then the peer passes the check, and that is all.
+
+Both are sent after the acknowledgement has arrived. So it does not matter how late they come, or how often. A peer
+that recovers from damage knows that it lacks entries. For it, only a position beyond `HardState.highest` is proof.
+
+**The way back.**
+
+1. The follower saves that it is recovering, to a position that it does not know yet (`CoreState.went_back`). Then it
+   sends a *report* with each reply to a heartbeat, to every leader.
+2. The leader forgets what the peer has acknowledged, and appends an empty entry E. It does not count the peer any more,
+   whatever late replies say. It fills the peer like any other that is behind.
+3. When E is committed and the peer has it, the leader sends a *release*. The peer then recovers to E, as after damage.
+   If the release is lost, the peer goes on reporting, and gets a new E.
+
+Why this is enough: let R be the peer, and Q the majority without R that has E. All of Q were in term T after R went
+back. So no later leader had been elected by then, with or without R's vote, and all that R has acknowledged is before
+E. A candidate that R has voted for does not have E. It needs a vote from a member of Q, which refuses. (This is the
+argument for a replaced disk, `shardkv.raftlog.membership`.) In a group of two there is no Q, and none is needed: each
+majority has the other peer, which has forgotten nothing. There the peer is only filled again.
+
+**The old tail** of a copy may differ from the leader's log, and be longer than a heartbeat's `commit`. A follower commits
+only what it has compared with this leader's log, or what ends with an entry of the leader's term (`follower.on_heartbeat`).
+
+**A leader that went back** within its term would give new entries the positions of those that it forgot. It has the proof
+when a reply is beyond its log or its heartbeats, or when a follower tells it of two different entries with one position.
+It leaves the term, removes the entries that it does not know to be committed, and takes the way back.
+
+**What is not promised.** Until there is proof, the peer votes and counts. Only the leader that got the acknowledgement
+has it, and only in its term. So a leader may be elected that lacks committed entries, or two in one term. A peer that
+notices this keeps what it has committed, and says so (`CoreState.forked`).
+
+**The messages** are of level 1 (`shardkv.raftlog.levels`). They are shapes that nothing else uses:
+
+    check        `AppendEntries` without entries; `prev` is the position, and `commit` is 0
+    release      `AppendEntries` without entries; `prev` is at or after E, and `commit` is not 0
+    report       a refusal of `prev_index` 0, which every log has
+    "you did"    the same, with the leader's term as `conflict_term`
+
+Version 0.1.0 answers the first two like any append, and ignores the others. So it is filled again, but goes on voting.
+As a leader it releases nobody.
+"""
+
+from __future__ import annotations
+
+from shardkv.raftlog import leadership
+from shardkv.raftlog.messages import AppendEntries, AppendReply, HeartbeatReply, SnapshotReply
+from shardkv.raftlog.state import CoreState, Leader, Progress
+from shardkv.raftlog.types import ZERO, Entry, LogId, Mode, PeerId
+
+WENT_BACK = "went back in time"
+"""The name of the line in the journal, and of the mark."""
+
+
+# --- the peer that went back -----------------------------------------------------------------------------------------
+
+
+def go_back(state: CoreState) -> None:
+    """There is proof: stop voting and counting."""
+    if state.went_back:
+        return
+    state.mark(WENT_BACK)
+    state.note(WENT_BACK)
+    if state.membership.quorum < len(state.membership.voters) or not state.membership.voters:
+        state.mode, state.recover_to = Mode.RECOVERING, ZERO
+        state.durability.hard_changed()
+
+
+def on_lacking(state: CoreState, acknowledged: LogId) -> None:
+    """The log does not have a position that this peer has acknowledged."""
+    if state.mode is Mode.VOTER:
+        go_back(state)
+    elif acknowledged > max(state.highest, state.recover_to):
+        if state.mode is Mode.RECOVERING:
+            go_back(state)
+        else:  # a new disk in the place of a lost one looks the same, but is never formed
+            state.formed_before = True
+
+
+def report(state: CoreState, leader: PeerId, context: int) -> None:
+    """Ask the leader for a release. This is a promise, because the leader forgets its proof."""
+    state.promise(leader, AppendReply(state.term, None, context=context, counts=False))
+
+
+def on_release(state: CoreState, at: LogId) -> None:
+    """The log has `at`, which is committed. `RaftCore._maybe_recovered` does the rest."""
+    state.recover_to = max(at, state.highest)
+    state.durability.hard_changed()
+
+
+# --- its leader ------------------------------------------------------------------------------------------------------
+
+
+def on_refusal(state: CoreState, leader: Leader, sender: PeerId, message: AppendReply) -> None:
+    """A refusal may be a report, or the answer to a check."""
+    progress = leader.progress.get(sender)
+    if progress is None:
+        return
+    if message.prev_index:
+        if progress.check is not None and progress.check.context == message.context:
+            state.mark("acknowledgement lost")
+            progress.forget(state.log.last.index)
+    elif not progress.release_at and message.context > progress.released and leader.transfer_to is None:
+        state.note("fills again", sender)
+        progress.forget(state.log.last.index)
+        progress.counts = False
+        progress.release_at = leadership.append_empty(state, leader).index
+
+
+def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message: HeartbeatReply) -> None:
+    """Check a peer that shows less than it has acknowledged, and release one that is filled again."""
+    progress = leader.progress.get(sender)
+    if progress is None:
+        return
+    if message.received < progress.acknowledged.index:
+        state.send(sender, _check(state, leader, progress))
+    elif progress.release_at and progress.release_at <= min(state.commit, progress.acknowledged.index):
+        progress.release_at, progress.released = 0, leader.context
+        state.send(sender, AppendEntries(state.term, progress.acknowledged, (), state.commit, leader.context))
+
+
+def _check(state: CoreState, leader: Leader, progress: Progress) -> AppendEntries:
+    """A check has a context of its own, so that no other refusal is taken for its answer."""
+    if progress.check is None or progress.check.prev != progress.acknowledged:
+        context = leadership.new_context(leader, state.now)
+        leadership.new_context(leader, state.now)  # for the appends that follow
+        progress.check = AppendEntries(state.term, progress.acknowledged, (), 0, context)
+    return progress.check
+
+
+# --- a leader that went back -----------------------------------------------------------------------------------------
+
+
+def is_from_the_future(state: CoreState, leader: Leader, reply: AppendReply | HeartbeatReply | SnapshotReply) -> bool:
+    """The reply is to a message that this leader has not sent, as far as it remembers."""
+    last = state.log.last.index
+    if isinstance(reply, SnapshotReply):
+        return reply.installed and reply.snapshot[1].index > last
+    if reply.context > leader.context:
+        return True
+    if isinstance(reply, HeartbeatReply):
+        return max(reply.match, reply.received) > last
+    if reply.match is not None:
+        return reply.match > last
+    return reply.prev_index > last or (not reply.prev_index and reply.conflict_term == state.term)
+
+
+def resign(state: CoreState, now: float) -> None:
+    """This leader went back. Other peers may have other entries at the positions of its uncommitted ones."""
+    state.enter_term(state.term + 1, now)
+    if state.commit < state.log.last.index:
+        state.truncate(state.commit + 1)
+    go_back(state)
+
+
+# --- contradictions --------------------------------------------------------------------------------------------------
+
+
+def contradicts(state: CoreState, sender: PeerId, entries: tuple[Entry, ...], now: float) -> bool:
+    """Whether these entries differ from ours in a way that Raft rules out. Then they must be neither taken nor
+    acknowledged."""
+    for entry in entries:
+        index = entry.id.index
+        if index > state.log.last.index:
+            break
+        (ours,) = state.log.slice(index, index, 0)
+        if ours.id != entry.id:
+            if index <= state.commit:
+                lacks_committed(state, sender, ours.id)
+            return index <= state.commit
+        if ours != entry and entry.id.term == state.term:
+            state.send(sender, AppendReply(state.term, None, conflict_term=state.term, counts=state.mode is Mode.VOTER))
+            state.enter_term(state.term + 1, now)  # its further entries would seem to follow ours
+            return True
+    return False
+
+
+def lacks_committed(state: CoreState, leader: PeerId, at: LogId) -> None:
+    """The leader has another entry where this peer has committed `at`."""
+    _fork(state, f"peer {leader} leads without the committed entry {at.term}:{at.index}")
+
+
+def on_second_leader(state: CoreState, other: PeerId, now: float) -> None:
+    """Another peer leads in this leader's term. End the term."""
+    _fork(state, f"peers {state.me} and {other} both led term {state.term}")
+    state.enter_term(state.term + 1, now)
+
+
+def _fork(state: CoreState, text: str) -> None:
+    if not state.forked:
+        state.note("forked")
+    state.forked = text

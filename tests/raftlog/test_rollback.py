@@ -1,0 +1,188 @@
+"""Whole simulated peers that are put back to old copies of their disks. The rules alone are in the scripts for the core."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+
+import pytest
+import trio
+
+from shardkv.admin import health
+from shardkv.client import Client
+from shardkv.kv_machine import KvMachine
+from shardkv.raftlog.invariants import InvariantBroken
+from shardkv.raftlog.node import NodeLimits
+from shardkv.raftlog.rollback import WENT_BACK
+from shardkv.raftlog.state import CoreState
+from shardkv.raftlog.storage import CorruptLog
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, Mode
+from shardkv.store.memory_engine import MemoryDisk
+from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.watch import Watch
+from shardkv.tools.sim.world import SimWorld, simulate
+from tests.raftlog.script_runner import Script
+from tests.raftlog.test_healing_groups import SMALL, client, disk, put_some, whole
+
+
+@dataclass
+class Scene:
+    """A group of three. `peer` and `other` follow `leader`."""
+
+    world: SimWorld
+    group: SimGroup
+    kv: Client
+    leader: int
+    peer: int
+    other: int
+
+    @property
+    def state(self) -> CoreState:
+        return self.group.peers[self.peer].node.core.state
+
+    def copy(self) -> dict[str, MemoryDisk]:
+        return {kind: disk(self.world, self.peer, kind).copy() for kind in ("log", "state")}
+
+    async def write(self, count: int = 30) -> None:
+        await put_some(self.kv, count)
+        await whole(self.group, self.peer)
+
+    def put_back(self, **disks: MemoryDisk) -> None:
+        self.world._watch.put_back(0, self.peer, self.state.highest)
+        self.group.crash(self.peer)
+        for kind, old in disks.items():
+            self.world._disks[self.group.names[self.peer], kind] = old
+        self.group.start(self.peer)
+
+    async def until(self, holds: Callable[[], bool]) -> None:
+        with trio.fail_after(5.0):
+            await self.world._until(holds, 0.001)
+
+    async def counts_again(self) -> None:
+        """The peer has noticed it, and is filled. The group works with it in the place of the other follower."""
+        await self.until(lambda: WENT_BACK in self.state.marks)
+        await whole(self.group, self.peer)
+        assert health(self.group.peers[self.peer].node) == "ok"
+        self.group.crash(self.other)
+        await self.write(3)
+
+
+def run(body: Callable[[Scene], Awaitable[None]], **options) -> None:
+    async def main(world: SimWorld) -> None:
+        world._watch = Watch()
+        group = SimGroup(world, 0, 3, KvMachine, **options)
+        group.start()
+        leader = await group.wait_leader()
+        scene = Scene(world, group, client(world, group), leader, *(p for p in group.peers if p != leader))
+        await scene.write(3)
+        await body(scene)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("level", [FIRST_LEVEL, LEVEL])
+@pytest.mark.parametrize(
+    ("limits", "way"),
+    [(None, "append refused"), (SMALL, "append refused"), (replace(SMALL, behind_bytes=0), "snapshot installed")],
+    ids=["log", "compacted log", "snapshot"],
+)
+def test_an_old_copy_is_filled_again_without_an_election(limits: NodeLimits | None, way: str, level: int) -> None:
+    async def body(scene: Scene) -> None:
+        copy, term = scene.copy(), scene.state.term
+        await scene.write()
+        await trio.sleep(3.0)  # the group is idle
+        scene.put_back(**copy)
+        await scene.until(lambda: scene.state.went_back)
+        assert health(scene.group.peers[scene.peer].node).startswith("went back in time")
+        await scene.counts_again()
+        assert scene.state.term == term and way in scene.state.marks
+
+    run(body, limits=limits, level=level)
+
+
+def test_a_copy_from_before_the_level_was_raised_is_filled_again() -> None:
+    async def body(scene: Scene) -> None:
+        copy = scene.copy()
+        await scene.group.peers[scene.leader].level.raise_to(LEVEL)
+        await scene.write(3)
+        scene.put_back(**copy)
+        assert scene.state.committed_level == FIRST_LEVEL
+        await scene.counts_again()
+        assert scene.state.committed_level == LEVEL
+
+    run(body, level=FIRST_LEVEL)
+
+
+def test_an_old_copy_waits_for_a_majority_of_the_others_through_crashes_and_damage() -> None:
+    async def body(scene: Scene) -> None:
+        copy = scene.copy()
+        await scene.write(3)
+        scene.group.crash(scene.other)
+        scene.put_back(**copy)
+        await trio.sleep(3.0)
+        assert scene.state.went_back and not scene.group.leaders()
+        scene.group.crash(scene.peer)
+        log = disk(scene.world, scene.peer, "log")
+        log.corrupt("entries", log.tables["entries"].keys[-1])
+        scene.group.start(scene.peer)
+        assert scene.state.went_back
+        scene.group.start(scene.other)
+        await whole(scene.group, scene.peer)
+
+    run(body)
+
+
+def test_a_copy_of_a_recovering_peer_does_not_stop_at_its_old_aim() -> None:
+    async def body(scene: Scene) -> None:
+        scene.group.crash(scene.peer)
+        log = disk(scene.world, scene.peer, "log")
+        log.corrupt("entries", log.tables["entries"].keys[-1])
+        scene.group.start(scene.peer)
+        copy = scene.copy()
+        await scene.write(3)
+        assert WENT_BACK not in scene.state.marks, "damage is no old copy"
+        scene.put_back(**copy)
+        assert scene.state.mode is Mode.RECOVERING
+        await scene.counts_again()
+
+    run(body, limits=NodeLimits(flush_idle_s=60.0))
+
+
+def test_a_copy_of_a_new_peer_does_not_vote_when_it_is_formed() -> None:
+    played = Script()
+    played.run("cluster 3\ntimeout 0\ndeliver all\ncopy 1\npropose 0 x\ndeliver all")
+    played.copies[1].hard = replace(played.copies[1].hard, mode=Mode.FORMING)
+    played.run("put_back 1\ntick 0\ndeliver all")
+    assert played.core(1).state.mode is Mode.FORMING
+    played.core(1).formed(played.now)
+    assert played.core(1).state.went_back
+
+
+def test_an_old_state_beside_the_present_log_has_forgotten_nothing() -> None:
+    async def body(scene: Scene) -> None:
+        copy = scene.copy()
+        await scene.write()
+        scene.put_back(state=copy["state"])
+        await scene.write(3)
+        assert WENT_BACK not in scene.state.marks
+
+    run(body, limits=SMALL)
+
+
+def test_an_old_log_beside_the_present_state_is_refused() -> None:
+    async def body(scene: Scene) -> None:
+        copy = scene.copy()
+        await scene.write(3)
+        await trio.sleep(0.5)
+        with pytest.raises(CorruptLog, match="log/ is older than state/"):
+            scene.put_back(log=copy["log"])
+
+    run(body, limits=SMALL)
+
+
+def test_a_peer_that_went_back_unannounced_fails_the_checks() -> None:
+    played = Script()
+    played.run("cluster 3\ntimeout 0\ndeliver all\ncopy 1\npropose 0 x\ndeliver all\nput_back 1")
+    played.witness.put_back.clear()
+    with pytest.raises(InvariantBroken, match="nobody has put it back"):
+        played.run("tick 0\ndeliver all")
