@@ -484,6 +484,39 @@ RAFT = (
         ),
     ),
     Mutant(
+        "old-copy-not-noticed",
+        "our own first releases",
+        "nobody notices that a peer lacks what it had acknowledged: it never catches up, and goes on voting",
+        (
+            Edit("shardkv.raftlog.rollback", "    if message.received < progress.acknowledged.index:", "    if False:"),
+            Edit("shardkv.raftlog.follower", "        rollback.go_back(state)", "        pass"),
+        ),
+    ),
+    Mutant(
+        "old-copy-votes",
+        "paper, figure 2: persistent state",
+        "a peer that went back in time is filled again, but votes and counts meanwhile",
+        (
+            Edit(
+                "shardkv.raftlog.rollback",
+                "        state.mode, state.recover_to = Mode.RECOVERING, ZERO",
+                "        pass",
+            ),
+        ),
+    ),
+    Mutant(
+        "restart-taken-for-an-old-copy",
+        "a restarted follower has compared nothing with its leader",
+        "a follower believes that it went back in time after a crash",
+        (
+            Edit(
+                "shardkv.raftlog.follower",
+                "    if message.commit > last.index and",
+                "    if message.commit > role.match and",
+            ),
+        ),
+    ),
+    Mutant(
         "hard-state-not-saved",
         "lessons 1: PySyncObj#98",
         "entries are durable, term and vote are not",

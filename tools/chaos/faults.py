@@ -13,6 +13,7 @@ import os
 import shutil
 import signal
 import subprocess
+import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from typing import Any
 
 import trio
 
+from shardkv.admin import WAS_OLD
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.tools import peer_calls
@@ -112,6 +114,10 @@ def chosen_faults(text: str | None) -> list[Fault]:
 
 LEFT_BEHIND_S = 60.0
 """How long a follower may be away until it needs a snapshot."""
+FILLED_S = 20.0
+"""How long a peer that was put back to an old copy may need to catch up."""
+ACKNOWLEDGED_S = 0.3
+"""After this time, a leader has the acknowledgement of what a follower has committed."""
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
 
 
@@ -184,6 +190,56 @@ async def leave_behind(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
+async def old_copy(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Put a follower back to a copy of its databases, while all other peers stay up. If its leader stays too, the follower
+    must find that out, and be filled again."""
+    gid = rng.choice([gid for gid in arena.gids if gid] or arena.gids)
+    if len(arena.names(gid)) < 3:
+        raise NotStruck("the group has fewer than three members")
+    leader = await arena.some_leader(gid)
+    name = rng.choice([name for name in arena.names(gid) if name != leader])
+    files = [arena.folder / name / part / "data.mdb" for part in ("log", "state")]
+    with tempfile.TemporaryDirectory(prefix="copy-", dir=arena.folder / "run") as folder:
+        copies = [Path(folder) / file.parent.name for file in files]
+        await arena.kill([name])
+        await trio.to_thread.run_sync(_copy_synced, files, copies)
+        before = await _status_when(arena, leader, lambda status: status["role"] == "leader")
+        await arena.start([name])
+        first = await _status_when(arena, name, lambda status: status["commit"] > before["last"][1])
+        await _status_when(arena, name, lambda status: status["commit"] > first["last"][1])
+        await trio.sleep(ACKNOWLEDGED_S)
+        await arena.kill([name])
+        # The others must have all that it had: if they elect another leader now, nobody has the proof.
+        now = await _status_when(arena, leader, lambda status: status["role"] == "leader")
+        await _status_when(arena, leader, lambda status: status["commit"] > now["last"][1])
+        await trio.to_thread.run_sync(_copy_synced, copies, files)
+    await arena.start([name])
+    try:
+        await _status_when(arena, name, lambda status: WAS_OLD in status["repaired"] and status["health"] == "ok")
+    except NotStruck:
+        await _status_when(arena, leader, lambda status: status["term"] == before["term"])
+        arena.findings.append(f"{name} was put back to an old copy, and was not filled again in {FILLED_S:.0f} s")
+    yield name
+
+
+async def _status_when(arena: Arena, name: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    """The first status of a peer for which this holds. Raises `NotStruck` after `FILLED_S`."""
+    with trio.move_on_after(FILLED_S):
+        while (status := await own(arena).cluster.peer(name)) is None or not holds(status):
+            await trio.sleep(0.05)
+        return status
+    raise NotStruck(f"{name} had no writes in {FILLED_S:.0f} s, or its group has another leader")
+
+
+def _copy_synced(sources: list[Path], targets: list[Path]) -> None:
+    for source, target in zip(sources, targets, strict=True):
+        with source.open("rb") as old, target.open("wb") as new:
+            shutil.copyfileobj(old, new, 1 << 20)
+            new.flush()
+            os.fsync(new.fileno())  # a later fault may lose what is not synced
+
+
+@asynccontextmanager
 async def _paused(arena: Arena, names: list[str]) -> AsyncIterator[str]:
     for name in names:
         arena.signal(name, signal.SIGSTOP)
@@ -247,6 +303,7 @@ PROCESS_FAULTS = [
     Fault("kill-leader", Kind.KILL, "kill -9 of a group's leader", kill_leader),
     Fault("kill-all", Kind.KILL, "kill -9 of a whole group, or of everything", kill_all),
     Fault("leave-behind", Kind.RESTART, "kill -9 of a follower until it needs a snapshot", leave_behind, bulk=True),
+    Fault("old-copy", Kind.RESTART, "a follower is put back to a copy of its databases", old_copy, own=True),
     Fault("pause-leader", Kind.PAUSE, "SIGSTOP of a leader, then SIGCONT", pause_leader, last_s=(0.2, 1.5)),
     Fault("pause-some", Kind.PAUSE, "SIGSTOP of some or all peers of a group", pause_some, last_s=(0.2, 1.5)),
     Fault("clock-step", Kind.CLOCK, "wall clocks jump by seconds, an hour or a day, and back", clock_step, own=True),

@@ -31,6 +31,7 @@ from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import sub_rng
 from shardkv.tools.swarm.changes import Changer
 from shardkv.tools.swarm.nemesis import Fault, Nemesis, PeerOf
+from shardkv.tools.swarm.old_copy import OldCopy
 
 SHARE = 0.35
 """The probability that a seed has a certain fault. Some bugs show only if other faults do not happen."""
@@ -570,6 +571,25 @@ async def replace_a_disk(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
         nemesis.lost.add(name)
         return False
     await _wait_until_whole(nemesis, group, peer)
+    return True
+
+
+@fault("put back to an old copy", 2.0)
+async def put_back_to_an_old_copy(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Copy the disks of a peer, and later start it from the copy. See `OldCopy`."""
+    chosen = _one_to_damage(nemesis, rng)
+    if chosen is None:
+        return False
+    group, peer = chosen
+    if peer in group.leaders():  # so that it no longer leads, and its copy has entries that are never committed
+        await nemesis.cut(3 * group._config.election_max_s, between([group.names[peer]], group.names.values()))
+    copy = OldCopy(nemesis, group, peer)
+    await trio.sleep(0.2 + seconds)
+    if not await copy.put_back():
+        nemesis.damaged.discard(group.names[peer])
+        return False
+    await _wait_until_whole(nemesis, group, peer)
+    copy.filled()
     return True
 
 
