@@ -72,10 +72,10 @@ from shardkv.ctrler.moves import (
     UnreachableGroup,
     finish_cleanup,
 )
-from shardkv.ctrler.upgrade import raise_group
+from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import LEVEL
 from shardkv.router import Routing
 from shardkv.store.failpoints import remote_step
 from shardkv.tokens import TOKENS_MAX, Grant
@@ -394,10 +394,7 @@ class Controller:
         group = await self._group(gid)
         attempt_s = ITSELF_S / max(1, len(group.addresses))
         try:
-            await group.call(Method.STATUS, [], deadline_s=ITSELF_S, attempt_s=attempt_s)
-            if self._level() > FIRST_LEVEL:
-                with suppress(Unavailable):  # then its first shard raises it
-                    await raise_group(group, self._level(), ITSELF_S, attempt_s)
+            await admit_group(group, self._level(), ITSELF_S, attempt_s)
         except Unavailable:
             if group.wrong_servers:
                 raise Refused(

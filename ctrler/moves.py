@@ -417,7 +417,10 @@ class Mover:
             ) from error
 
     def _unexpected(self, group: ShardGroup, shard: int, step: str, reply: Reply) -> UnexpectedReply:
-        return UnexpectedReply(f"change {self.num}, shard {shard}, {step}: group {group.gid} answered {reply.why}")
+        text = f"change {self.num}, shard {shard}, {step}: group {group.gid} answered {reply.why}"
+        return UnexpectedReply(
+            text + ("; `shardkv ctrl cancel` ends the change" if reply.code is Code.BAD_REQUEST else "")
+        )
 
     async def _probe(self, target: ShardGroup, shard: int) -> bytes | None:
         """Ask the target where the copy continues. None if it serves the shard already. This comes before the freeze,

@@ -10,13 +10,14 @@ the next upgrade, when it joins, or before a shard moves to it or from it (`shar
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
 from shardkv.ctrler.moves import ShardGroup, upgrade_refusal
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.group_caller import ATTEMPT_S
-from shardkv.protocol import Method, decode_reply
+from shardkv.protocol import Method, decode_reply, level_in
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.store.failpoints import remote_step
@@ -39,6 +40,17 @@ async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_
     if why:
         raise Refused(why)
     GROUP.done.reach()
+
+
+async def admit_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float) -> None:
+    """A group is about to join a cluster of this level. Raises `Refused` if it cannot have that level, and `Unavailable`
+    if none of its peers answers."""
+    found = level_in(await group.call(Method.PEER_INFO, [], deadline_s=deadline_s, attempt_s=attempt_s))
+    if found > level:
+        raise Refused(f"group {group.gid} is at level {found} and the cluster at {level}: run `shardkv upgrade` first")
+    if found < level:
+        with suppress(Unavailable):  # it has no leader yet, so its first shard raises it
+            await raise_group(group, level, deadline_s, attempt_s)
 
 
 async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) -> None:

@@ -30,8 +30,8 @@ The rules:
    that, the client must first get the reply to its oldest operation. Below it, the client has the reply already, so
    nobody waits for this copy.
 6. **Long replies.** From level 2 on, a scope keeps at most `LONG_BYTES_MAX` of them. Above that, the least recently used
-   sessions lose theirs, until a quarter is free. Such a session still knows the operation's number, so a repeat is refused
-   as in rule 4, and never applied again.
+   sessions lose theirs, a quarter of the limit at a time: level 1 may have left gigabytes. Such a session still knows the
+   operation's number, so a repeat is refused as in rule 4, and never applied again.
 
 Format (version 1, big-endian; a part of the machine's snapshots):
 
@@ -300,7 +300,7 @@ class Sessions:
         self._write_sessions()
         found = sorted(_long_replies(self._txn, scope))
         total = sum(size for *_, size in found)
-        most = LONG_BYTES_MAX if total <= LONG_BYTES_MAX else LONG_BYTES_MAX * 3 // 4
+        most = total if total <= LONG_BYTES_MAX else total - LONG_BYTES_MAX // 4
         for _, key, seq, _ in found:
             if total <= most:
                 break

@@ -65,8 +65,8 @@ from shardkv.raftlog.codec import (
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
-from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, FormatMismatch, ReadTxn, StoreError, WriteTxn
-from shardkv.store.stamp import PLAIN_VERSION, owner_of, raise_stamp
+from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
+from shardkv.store.stamp import PLAIN_VERSION, TooNew, owner_of, raise_stamp
 
 T = TypeVar("T")
 
@@ -93,7 +93,7 @@ class StateLost(StoreError):
     """state/ cannot be used. Put an empty one in its place and start again: the log or another peer has everything."""
 
 
-class UnknownLevel(FormatMismatch):
+class UnknownLevel(TooNew):
     """Something has a level whose rules this program does not know (`shardkv.raftlog.levels`)."""
 
     def __init__(self, what: str, level: int) -> None:

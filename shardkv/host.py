@@ -32,7 +32,7 @@ from shardkv.group_machine import GroupMachine
 from shardkv.kv_machine import VersionedMachine
 from shardkv.metrics import MetricsServer
 from shardkv.peer_disk import STATE_STALL_S, open_disk, watch_disk
-from shardkv.protocol import NEEDS, Method
+from shardkv.protocol import NEEDS, Method, level_in
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
@@ -52,7 +52,7 @@ from shardkv.raftlog.types import LEVEL, ZERO, InitialState, LogId, Member, Memb
 from shardkv.router import REPORT
 from shardkv.server import Extra, Gate, GroupServer
 from shardkv.shards import ShardRecord
-from shardkv.store.engine import CannotOpen, CorruptRecord, StoreError, WriteTxn
+from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
 from shardkv.store.stamp import Stamp
@@ -434,9 +434,18 @@ class PeerHost:
             await nursery.start(redis.serve, self.spec.redis)
 
     async def _ask_disk_ids(self, rpc: TcpRpcClient, peer: int) -> list[Any]:
-        address = self.spec.address_of(peer) or ""
-        body = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=self.spec.gid, timeout_s=ANSWER_S)
-        return array(body)[1:]
+        """Raises `FormatMismatch` if the member was created with another level: its entry 1 would differ from ours. Before
+        this peer has the list of all disks, no member is formed, so none can have raised its level."""
+        spec = self.spec
+        ask = partial(rpc.call, spec.address_of(peer) or "", args=[], gid=spec.gid, timeout_s=ANSWER_S)
+        theirs, ours = level_in(await ask(Method.PEER_INFO)), self.level.committed()
+        answer = array(await ask(Method.PEER_DISK_IDS))[1:]
+        if theirs != ours and answer[:1] == [False] and len(self.forming.disk_ids.ids) == 1:
+            raise FormatMismatch(
+                f"it was created at level {ours}, and peer {peer} of its group at {theirs}. Nothing is stored yet: "
+                "give all its peers the same `level`, delete their directories, and start them with --new again"
+            )
+        return answer
 
     async def _form(self) -> None:
         """Let a new peer become a voter (`shardkv.raftlog.membership`)."""

@@ -847,6 +847,14 @@ def hint_of(reply: Reply) -> Hint:
     )
 
 
+def level_in(reply: Any) -> int:
+    """The level in a reply to PEER_INFO. Version 0.1.0 does not tell it."""
+    match reply:
+        case [Code.OK, {"level": int(level)}]:
+            return level
+    return FIRST_LEVEL
+
+
 def rows_of(rows: Any) -> Iterator[tuple[bytes, bytes | None, int]]:
     """The (key, value, version) rows of a reply to SCAN or WATCH. Value None: the key has expired or was removed.
     Raises `CodecError`."""

@@ -24,6 +24,10 @@ PLAIN_VERSION = 2
 KEY = b"format"
 
 
+class TooNew(FormatMismatch):
+    """A newer program has written this. It is not damaged, and must not be repaired."""
+
+
 @dataclass(frozen=True, slots=True)
 class Stamp:
     """`kind` is "log" or "state". The cluster id has 16 bytes."""
@@ -92,7 +96,7 @@ def read_stamp(txn: ReadTxn, path: str) -> Stamp:
     if not isinstance(row, list) or not row or not isinstance(row[0], int):
         raise FormatMismatch(f"{path} has an unreadable format stamp: {row!r:.60}")
     if row[0] > FORMAT_VERSION:
-        raise FormatMismatch(f"{path} " + _WORDS["version"].format(found=row[0], wanted=FORMAT_VERSION))
+        raise TooNew(f"{path} " + _WORDS["version"].format(found=row[0], wanted=FORMAT_VERSION))
     if len(row) != len(_TYPES):
         raise FormatMismatch(f"{path} has a format stamp with {len(row)} fields, not {len(_TYPES)}")
     if not all(isinstance(value, kind) for value, kind in zip(row, _TYPES, strict=True)):

@@ -43,9 +43,12 @@ async def raise_level(
     cluster: bytes, token: Token | None, seeds: Sequence[str], tell: Callable[[str], None]
 ) -> Upgraded:
     """Raise the cluster whose peers listen at `seeds` to the level of this program. Its members are the controllers and
-    the groups of the configuration. Raises `NotUpgraded`, and `Unavailable` if the controllers do not answer."""
+    the groups of the configuration. Raises `NotUpgraded`, `Refused` if the controllers do not begin, and
+    `Unavailable` if they do not answer."""
     rows = await cluster_status(cluster, token, seeds)
     levels = group_levels(rows)
+    if levels.get(0, 0) >= LEVEL and (old := [row for row in rows if row.get("level_max", LEVEL) < LEVEL]):
+        raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
     if all(levels.get(row["gid"], 0) >= LEVEL for row in rows):
         return Upgraded(levels[0], raised=False)
     if obstacles := _obstacles(rows):
@@ -58,6 +61,8 @@ async def raise_level(
             waits = "It waits while the configuration changes (`shardkv ctrl status`)"
             raise NotUpgraded(f"no end after {CHANGE_DEADLINE_S:g} s. {waits}; run this again") from None
         except Refused as refused:
+            if group_levels(await cluster_status(cluster, token, seeds)).get(0, LEVEL) < LEVEL:
+                raise Refused(f"{refused}. Nothing was changed") from refused
             raise NotUpgraded(f"not finished: {refused}") from refused
     with trio.move_on_after(LEARN_S):
         while any(row.get("level", LEVEL) < LEVEL for row in await cluster_status(cluster, token, seeds)):

@@ -86,9 +86,15 @@ def test_a_group_that_is_ahead_of_the_cluster_gets_no_shard():
         cluster, control, kv = await old_cluster(world)
         group = cluster.group(3)
         await group.peers[await group.wait_leader()].level.raise_to(2)
-        with pytest.raises(Maybe):
+        await trio.sleep(1)
+        with pytest.raises(Refused, match="group 3 is at level 2 and the cluster at 1: run `shardkv upgrade` first"):
+            await control.join({3: cluster._servers(3)})
+        await trio.sleep(3)
+        group.crash()
+        with pytest.raises(Maybe):  # a silent group may join
             await control.join({3: cluster._servers(3)}, deadline_s=3)
-        with trio.fail_after(5):
+        group.start()
+        with trio.fail_after(20):
             while "no shard moves between levels" not in (await control.status())["trouble"]:
                 await trio.sleep(0.1)
         await all_keys_are_there(kv)

@@ -170,5 +170,8 @@ def an_old_peer_is_kept_out(old, new):
     log = old.folder / "logs" / f"{name}.jsonl"
     status = new.until(lambda _: "group 2 is at level 2, which peer 1 does not offer" in log.read_text())
     assert status[name]["mode"] == "recovering"
+    for command, words in (("status", "its group refuses it"), ("upgrade", f"0.1.0 still runs on {name}")):
+        told = new.run(command, "--dir", new.folder)
+        assert told.returncode == 1 and words in told.stdout + told.stderr
     new.restart(name)
     new.until(healthy)

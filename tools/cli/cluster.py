@@ -208,7 +208,8 @@ def down(folder: Path, as_json: bool) -> None:
 def status(connect: str | None, folder: Path, as_json: bool) -> None:
     """Show the state and version of every peer, who leads each group, and the cluster's level.
 
-    Exit code 1 if a group cannot serve, or if a peer is dead or silent. It warns 30 days before a certificate expires.
+    Exit code 1 if a group cannot serve, or if a peer is dead, silent, or too old for its group. It warns 30 days before a
+    certificate expires.
 
     \b
     Example: shardkv status
@@ -227,7 +228,16 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     leaders = group_leaders(rows)
     for line in map(json.dumps, rows) if as_json else _lines(rows, leaders):
         click.echo(line)
-    sys.exit(int(None in leaders.values() or any(row["state"] in ("dead", "silent") for row in rows)))
+    sys.exit(
+        int(None in leaders.values() or any(row["state"] in ("dead", "silent") or _too_old(row, rows) for row in rows))
+    )
+
+
+def _too_old(row: dict[str, Any], rows: list[dict[str, Any]]) -> bool:
+    """Whether this peer's program does not offer the level of its group."""
+    return "level_max" in row and any(
+        one["gid"] == row["gid"] and one.get("level", 0) > row["level_max"] for one in rows
+    )
 
 
 def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterator[str]:
@@ -237,7 +247,8 @@ def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterat
         applied = row["applied"][1] if "applied" in row else ""
         role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
         yield f"{row['name']:<12} {row['state']:<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
-        for warning in _warnings(row):
+        refused = ["its group refuses it: restart it with a newer version"] if _too_old(row, rows) else []
+        for warning in (*refused, *_warnings(row)):
             yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
     yield ""
     yield from wrap(_level_text(rows), 78, subsequent_indent="    ")
@@ -257,7 +268,7 @@ def _level_text(rows: list[dict[str, Any]]) -> str:
         return "level: unknown, no controller answers"
     text = f"level: {levels[0]}"
     if others := [f"group {gid} at {level}" for gid, level in sorted(levels.items()) if level != levels[0]]:
-        return f"{text}, but {', '.join(others)}: a lower one rises with `shardkv upgrade`, or when the group joins"
+        return f"{text}, but {', '.join(others)}: `shardkv upgrade` raises the groups that have joined, and a join the others"
     offered = min(row.get("level_max", 0) for row in rows if row["state"] != "removed")
     return f"{text}; all peers offer {offered}: see `shardkv upgrade --help`" if offered > levels[0] else text
 

@@ -76,8 +76,8 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
         with one_line_errors():
             level, raised = stored_level(folder, need_manifest(folder)), False
         if level < LEVEL:
-            fail(f"the level is raised while the cluster runs: {failure.message}", UNREACHABLE)
-        tell("the cluster does not answer, so its files were read")
+            fail(f"the cluster must run to be upgraded: {failure.message}", UNREACHABLE)
+        click.echo("shardkv: the cluster does not answer, so the level was read from its files", err=True)
     return level, raised
 
 

@@ -29,7 +29,7 @@ from shardkv.store.data_file import check_meta_pages, check_structure, online_co
 from shardkv.store.directory import DATA_FILE, has_owner
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.store.stamp import Stamp, TooNew, read_stamp
 
 PROBLEMS_MAX = 10
 """How many problems of one file are shown. One flipped bit can cause hundreds."""
@@ -234,7 +234,7 @@ def open_log(directory: Path) -> Iterator[OpenPeer]:
     with ExitStack() as stack:
         try:
             peer = stack.enter_context(open_peer(directory))
-        except TwoPeers:
+        except (TwoPeers, TooNew):
             raise
         except (StoreError, CodecError) as error:
             if not (directory / "log").is_dir() or is_old_peer(directory):

@@ -26,7 +26,7 @@ import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -53,7 +53,7 @@ from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import DATA_FILE, has_owner, sync_file
 from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.directory import environments, structure_findings, tables_of
 from shardkv.tools.inspect.export import Record, make_environment, must_be_new, new_directory
 from shardkv.tools.inspect.verify import NO_STATE, record_name, verify_peer
@@ -144,6 +144,17 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
 # --- reading what is left --------------------------------------------------------------------------------------------
 
 
+def _stamp_of(copy: Path, path: Path) -> Stamp | None:
+    """The stamp of the environment at `path`, read from its copy. None if it is damaged. Raises `TooNew`."""
+    try:
+        with closing(LmdbEngine.open_readonly(copy, ("meta",))) as probe, probe.read() as txn:
+            return read_stamp(txn, str(path))
+    except TooNew as newer:
+        raise TooNew(str(newer).replace(str(copy), str(path))) from newer
+    except BAD:
+        return None
+
+
 def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, Half]:
     """Both environments, opened as copies that are as long as their meta pages say."""
     beside.mkdir(0o700, parents=True, exist_ok=True)
@@ -156,11 +167,8 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
         shutil.copy(path / DATA_FILE, copies[kind])
         shape = read_file_sizes(path)
         os.truncate(copies[kind] / DATA_FILE, max(shape.size_bytes, shape.needed_bytes))
-        with suppress(*BAD), ExitStack() as probing:
-            probe = LmdbEngine.open_readonly(copies[kind], ("meta",))
-            probing.callback(probe.close)
-            with probe.read() as txn:
-                stamps[kind] = read_stamp(txn, str(path))
+        if (stamp := _stamp_of(copies[kind], path)) is not None:
+            stamps[kind] = stamp
     if not stamps:
         raise CannotOpen("neither log/ nor state/ says whose it is: both stamps are unreadable")
     known = next(iter(stamps.values()))

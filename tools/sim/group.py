@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.admin import answer_upgrade
+from shardkv.admin import answer_upgrade, levels_of
 from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
 from shardkv.errors import leaves
 from shardkv.kv_machine import VersionedMachine
@@ -132,14 +132,14 @@ class SimPeer:
 
 
 def _about_the_group(
-    forming: Formation, upgrade: Callable[[Request], None], controllers: Callable[[], Sequence[str]], sink: RequestSink
+    forming: Formation, levels: Callable[[Request], None], controllers: Callable[[], Sequence[str]], sink: RequestSink
 ) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
-        elif request.method == Method.PEER_UPGRADE:
-            upgrade(request)
+        elif request.method in (Method.PEER_INFO, Method.PEER_UPGRADE):
+            levels(request)
         elif request.method == Method.PEER_INFO:
             request.reply([int(Code.OK), {"controllers": list(controllers())}])
         else:
@@ -289,7 +289,7 @@ class SimGroup:
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self.names.get)
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
-            sink = _about_the_group(forming, partial(self._upgrade, peer), lambda: self._controllers, turn)
+            sink = _about_the_group(forming, partial(self._answer_levels, peer), lambda: self._controllers, turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
         else:
             host.serve(self._gid, self._guarded(partial(answer_commands, node), fatal))
@@ -302,9 +302,11 @@ class SimGroup:
         if self._service is not None:
             self._service(self, peer, alive)
 
-    def _upgrade(self, peer: int, request: Request) -> None:
+    def _answer_levels(self, peer: int, request: Request) -> None:
         alive = self.peers.get(peer)
-        if alive is not None and alive.nursery is not None:
+        if alive is not None and request.method == Method.PEER_INFO:
+            request.reply([int(Code.OK), levels_of(alive.level)])
+        elif alive is not None and alive.nursery is not None:
             alive.nursery.start_soon(answer_upgrade, alive.level, request)
 
     def _die(self, peer: int, error: BaseException) -> None:
