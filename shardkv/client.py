@@ -17,7 +17,7 @@ import os
 import tomllib
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial, wraps
@@ -31,6 +31,7 @@ import trio
 from shardkv import txn
 from shardkv.arguments import key_bytes, row_limit, ttl_ms, value_bytes, version_number
 from shardkv.background import Background, loop
+from shardkv.client_compare import compared_keys, write_compared
 from shardkv.client_session import ClientSession, Write, encoded, result_of
 from shardkv.client_watch import Change, Lookouts, Watch
 from shardkv.controller_caller import ControllerCaller
@@ -68,6 +69,9 @@ from shardkv.txn import TxnResult
 
 DEADLINE_S = 10.0
 """The default deadline of a call, in seconds."""
+
+RELEASE_S = 1.0
+"""How long a client that closes may wait for its groups to drop the values in its last replies."""
 
 _DEFAULT: Any = object()
 _NONE: Any = object()
@@ -295,7 +299,12 @@ class Client:
         and all attempts."""
         limit = self._deadline(deadline_s)
         finder = GroupFinder(self._router, command.key)
-        data = encoded(command)
+        try:
+            data = encoded(command)
+        except Refused:
+            if not isinstance(command, Transact) or not compared_keys(command):
+                raise
+            return await write_compared(command, self._get, self._write, limit)
         write, answered = None, False
         try:
             with trio.move_on_after(float("inf") if limit is None else limit):
@@ -326,6 +335,15 @@ class Client:
         finally:
             if write is not None:
                 write.end()
+
+    async def _release_values(self) -> None:
+        """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
+        before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
+        with trio.move_on_after(RELEASE_S):
+            await call_each(self._kept_values(), lambda key: self._write(Transact((Check(key),), ()), None))
+
+    def _kept_values(self) -> list[bytes]:
+        return [] if self._session is None else self._session.kept_values()
 
     # --- many keys ---------------------------------------------------------------------------------------------------
 
@@ -703,13 +721,19 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
                 yield client
             finally:
                 client._run = _closed
+                if client._kept_values():  # a cancelled block does not wait for this
+                    await client._release_values()
     else:
         background = Background(network)
         client._run = background.awaited
         try:
             yield client
         finally:
-            background.close()
+            try:
+                if client._kept_values():
+                    await background.awaited(client._release_values)
+            finally:
+                background.close()
 
 
 def _closed(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
@@ -836,9 +860,15 @@ class SyncClient:
     def close(self) -> None:
         """Close the connections. Calls that still run in other threads raise `Maybe`. It may be called again."""
         with loop.opening:
-            self._is_closed = True
-            if self._process == os.getpid():
-                self._background.close()
+            was_open, self._is_closed = not self._is_closed, True
+            if self._process != os.getpid():
+                return
+        try:
+            if was_open and self._client._kept_values():
+                with suppress(RuntimeError):  # the process is exiting
+                    _finished(self._background.blocking(self._client._release_values))
+        finally:
+            self._background.close()
 
     def __enter__(self) -> Self:
         return self

@@ -70,6 +70,8 @@ class ShardSession:
     open: set[int] = field(default_factory=set)
     recent_until: float = -inf
     """See `RECENT_S`."""
+    values: tuple[int, bytes] | None = None
+    """The number and a key of the last write whose reply had a value, until the shard has heard that it may drop it."""
     _entered: int = 0
     """How many writes have a place in the window, and no number yet."""
     _urgent: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
@@ -157,6 +159,11 @@ class ClientSession:
             session = self._shards[shard] = ShardSession(self.client)
         return session
 
+    def kept_values(self) -> list[bytes]:
+        """A key of each shard that still keeps a reply with a value for this process. Any thread may ask."""
+        sessions = list(self._shards.values()) if self._process == os.getpid() else []
+        return [values[1] for session in sessions if (values := session.values) is not None]
+
 
 # --- one write -------------------------------------------------------------------------------------------------------
 
@@ -174,6 +181,10 @@ def encoded(command: KeyCommand) -> bytes:
     if len(data) > COMMAND_BYTES_MAX:
         raise Refused(f"a transaction of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")
     return data
+
+
+def _has_bytes(result: Any) -> bool:
+    return any(map(_has_bytes, result)) if type(result) is list else type(result) is bytes
 
 
 def result_of(reply: Reply, *, uncertain: bool) -> Any:
@@ -241,12 +252,21 @@ class Write:
         if self.session is not None and reply.tick is not None:
             self.session.seen(reply.tick)
             self.session.recent_until = trio.current_time() + RECENT_S
+            if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
+                self._note_values(self.session, reply)
         if reply.code is Code.SESSION_EXPIRED and self.session is not None:
             if self.uncertain:
                 raise Maybe("the session expired before the outcome of an earlier attempt was known")
             self.header = self.session.renew(self.header)
             return None
         return reply
+
+    def _note_values(self, session: ShardSession, reply: Reply) -> None:
+        """See `ShardSession.values`."""
+        if session.values is not None and session.values[0] < self.header.acked_below:
+            session.values = None
+        if isinstance(self.command, Transact) and _has_bytes(reply.fields[0]):
+            session.values = max(session.values or (0, b""), (self.header.seq, self.command.key))
 
     def finish(self, reply: Reply) -> Any:
         """The new version, or the deleted one, or the results of a transaction. Raises the errors of `result_of`."""
