@@ -18,6 +18,9 @@ Otherwise the shard goes to the target, or the change waits for the target's ans
 **No shard moves between levels.** The commands name the cluster's level, and a group of another one refuses them. A
 group that is behind is raised then (`shardkv.ctrler.upgrade`).
 
+**Time goes on while a shard moves.** An INSTALL has the time of the freeze plus what has passed since its reply. From
+level 2 on, a repeated freeze replies with the present time, so it also counts while no controller was at work.
+
 **A shard that still holds keys can't be unassigned.** If a change leaves it without an owner, the source refuses, and
 the change is cancelled.
 """
@@ -35,6 +38,7 @@ from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.errors import KvError, Unavailable
 from shardkv.group_caller import ATTEMPT_S
+from shardkv.kvsrv import clock_with_suspends
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
     OK_FIELDS,
@@ -245,6 +249,8 @@ class Mover:
         self._page_bytes = page_bytes
         self._copies: dict[int, int] = {}
         self._sources: dict[int, ShardGroup] = {}
+        self._frozen: dict[int, tuple[Callable[[], float], float]] = {}
+        """For shards with keys that expire: a clock, and what it showed at the reply to the freeze."""
 
     async def move(self, move: Move) -> bool:
         """Move one shard. Returns True if the target has it in the end, False if it stays at its source. Raises
@@ -274,6 +280,9 @@ class Mover:
             return True
         summary = await self._freeze(move.source, shard, move.target.gid, move.target.addresses)
         assert summary is not None, "a source refuses a freeze only if there is no target"
+        if summary.time_ms:
+            clock = clock_with_suspends()
+            self._frozen[shard] = clock, clock()
         while (again := await self._copy(move.source, move.target, shard, position, summary)) is not None:
             position = again
         return True
@@ -401,11 +410,19 @@ class Mover:
 
     async def _commit(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
         shard = command.shard
-        data = encode_command(command)
         self._begin_step(group, shard, step)
-        return await self._call_until_answered(
-            group, shard, step, lambda s: group.command(data, deadline_s=s, attempt_s=s), ok_fields(command)
-        )
+
+        def ask(patience_s: float) -> Awaitable[list[Any]]:
+            return group.command(encode_command(self._as_of_now(command)), deadline_s=patience_s, attempt_s=patience_s)
+
+        return await self._call_until_answered(group, shard, step, ask, ok_fields(command))
+
+    def _as_of_now(self, command: Handover | DeleteShard | Keep) -> Handover | DeleteShard | Keep:
+        if not isinstance(command, Install) or command.shard not in self._frozen:
+            return command
+        clock, since = self._frozen[command.shard]
+        time_ms = command.summary.time_ms + int((clock() - since) * 1000)
+        return command._replace(summary=command.summary._replace(time_ms=time_ms))
 
     def _read_as(self, check: Callable[[Any], T], value: Any, group: ShardGroup, shard: int, step: str) -> T:
         """A field of a reply, decoded by `check`. Raises `UnexpectedReply` if that fails."""

@@ -4,7 +4,7 @@
     membership  [[[id, incarnation], ...] voters, [...] learners, level]    without the level if it is 1
     hard state  [term, vote | null, commit, mode, recover_to, highest, log_end]    the last three are positions
     position    [term, index]
-    message     [number of its class, its fields in order ...]
+    message     [number of its class, its fields in order ...]    `VoteReply.behind` is in the number
 
 **The rule of this module**: the decoder checks every type and every limit, and returns a complete value or raises
 `CodecError`. So nobody can harm a server with strange bytes. Bytes after the value are an error. So are features of
@@ -15,6 +15,7 @@ map keys that are not strings.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from io import BytesIO
 from typing import Any
 
@@ -46,6 +47,9 @@ from shardkv.raftlog.types import (
     Membership,
     Mode,
 )
+
+VOTE_BEHIND = 11
+"""The tag of a `VoteReply` with `behind`."""
 
 MAX_INT = 1 << 63
 """All integers must be below this."""
@@ -300,8 +304,8 @@ def encode_message(message: Message) -> list[Any]:
     match message:
         case RequestVote(term, last, pre, transfer):
             return [1, term, pack_log_id(last), pre, transfer]
-        case VoteReply(term, granted, pre, time_ms, wall_ms):
-            return [2, term, granted, pre, time_ms, wall_ms]
+        case VoteReply(term, granted, pre, time_ms, wall_ms, behind):
+            return [VOTE_BEHIND if behind else 2, term, granted, pre, time_ms, wall_ms]
         case AppendEntries(term, prev, entries, commit, context):
             packed = [pack_entry(e) for e in entries]
             return [3, term, pack_log_id(prev), packed, commit, context]
@@ -360,6 +364,10 @@ def _snapshot_chunk(
     )
 
 
+def _vote_reply(t: Any, granted: Any, pre: Any, time_ms: Any, wall_ms: Any, behind: bool = False) -> Message:
+    return VoteReply(_int(t), _bool(granted), _bool(pre), _int(time_ms), _int(wall_ms), behind)
+
+
 def _heartbeat_reply(
     t: Any, match: Any, context: Any, counts: Any, no_space: Any, needs_snapshot: Any, received: Any
 ) -> Message:
@@ -384,7 +392,8 @@ _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
         4,
         lambda t, last, pre, tr: RequestVote(_int(t), unpack_log_id(last), _bool(pre), _bool(tr)),
     ),
-    2: (5, lambda t, granted, pre, *times: VoteReply(_int(t), _bool(granted), _bool(pre), *map(_int, times))),
+    2: (5, _vote_reply),
+    VOTE_BEHIND: (5, partial(_vote_reply, behind=True)),
     3: (5, _append_entries),
     4: (7, _append_reply),
     5: (

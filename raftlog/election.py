@@ -14,7 +14,7 @@ from shardkv.raftlog.follower import end_idle
 from shardkv.raftlog.group_clock import VoterTime
 from shardkv.raftlog.messages import RequestVote, VoteReply
 from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
-from shardkv.raftlog.types import PeerId
+from shardkv.raftlog.types import FIRST_LEVEL, PeerId
 
 
 def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool = False) -> bool:
@@ -123,7 +123,8 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if isinstance(state.role, Candidate):  # it was a pre-candidate
         state.follow(None, now)
     state.reset_election_timer(now)
-    state.promise(sender, VoteReply(state.term, True, time_ms=state.time_ms(), wall_ms=state.guess_ms()))
+    behind = state.log.last < message.last and state.committed_level > FIRST_LEVEL
+    state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
 
 
 def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: float) -> bool:
@@ -132,7 +133,9 @@ def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: flo
     if message.granted and not message.pre and message.term == state.term:
         own_ms = state.guess_ms()
         group_ahead_ms = message.time_ms - own_ms if message.time_ms else None
-        state.voters[sender] = VoterTime(group_ahead_ms, message.wall_ms - own_ms)  # also if this peer has won already
+        # While a voter was away, the time may have run slower. Its guess would cut the life of keys written since.
+        guess_ms = min(message.wall_ms, own_ms) if message.behind else message.wall_ms
+        state.voters[sender] = VoterTime(group_ahead_ms, guess_ms - own_ms)  # also if this peer has won already
     if not isinstance(role, Candidate) or role.pre != message.pre:
         return False
     asked = state.term + 1 if role.pre else state.term

@@ -12,6 +12,7 @@ A wall clock can be wrong, or jump. If the group followed it, one wrong clock co
   After a restart it adds what its wall clock has advanced since. So it does not matter what this clock shows.
 * **A new leader** takes the median of the peers that voted for it. If some of them have heard a leader lately, only
   those count. The others give a *guess*: what they have counted, or their wall time if they never knew the time.
+  The guess of a peer that is behind counts for no more than the leader's own (`shardkv.raftlog.election`).
 
 Of two values in the middle, the earlier one counts: time can catch up, but it cannot go back. It never begins before the
 latest time in the log.

@@ -9,6 +9,8 @@ higher one.
     1      0.1.0  2
     2      0.2.0  3                   sessions keep a number for the reason of a refusal (`shardkv.reasons`);
                                       the long replies of a scope are limited (`shardkv.raftlog.sessions`);
+                                      a vote says if its peer is behind (`shardkv.raftlog.election`);
+                                      a repeated freeze replies with the present time (`shardkv.group_machine`);
                                       commands that move a shard name their level (`shardkv.protocol`)
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies

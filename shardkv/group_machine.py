@@ -52,6 +52,7 @@ from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.machine import mypyc_attr
 from shardkv.raftlog.sessions import BadSession, decode_session
+from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.shards import (
     NO_SHARD,
     TABLE,
@@ -161,12 +162,12 @@ class GroupMachine(VersionedMachine):
                 if action is Action.FREEZE:
                     if command.gid == NOBODY and record.rows:
                         return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
-                    if record.time_ms:  # it has had keys that expire, so its time goes along
-                        record = record._replace(time_ms=max(record.time_ms, now_ms + record.ahead_ms))
-                    record = record._replace(
+                    record = _as_of(record, now_ms)._replace(
                         state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
                     )
                     self.put_record(txn, shard, record)
+                elif command.level > FIRST_LEVEL:  # the reply to a repeat has the present time, and nothing changes
+                    record = _as_of(record, now_ms)
                 return [int(Code.OK), list(summary_of(txn, shard, record))]
             case InstallChunk():
                 return self._stage(txn, shard, record, command.after, entries)
@@ -314,6 +315,11 @@ class GroupMachine(VersionedMachine):
         if removed < budget:
             txn.delete(GARBAGE, scope)
         return txn.last(GARBAGE) is not None
+
+
+def _as_of(record: ShardRecord, now_ms: int) -> ShardRecord:
+    """The record of a shard that moves away. If it has had keys that expire, its time goes along."""
+    return record._replace(time_ms=max(record.time_ms, now_ms + record.ahead_ms)) if record.time_ms else record
 
 
 def stored_shards(txn: ReadTxn) -> int | None:

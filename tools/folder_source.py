@@ -55,6 +55,7 @@ class FolderSource:
             if record.time_ms:  # it has had keys that expire, and their time went on while the folder was closed
                 record = record._replace(time_ms=time_at_start(machine, txn, time.time_ns() // 1_000_000))
         self._record = record
+        self._opened = time.monotonic()
 
     def _entries(self, txn: ReadTxn, after: bytes = b"") -> Iterator[tuple[int, bytes, bytes]]:
         """The shard, position and payload of each key after position `after`."""
@@ -100,7 +101,10 @@ class FolderSource:
         """The reply to FREEZE, the only command that a source gets unless the change is cancelled."""
         frozen = decode_command(command)
         assert isinstance(frozen, Freeze)
-        return [int(Code.OK), list(self._summaries[frozen.shard])]
+        summary = self._summaries[frozen.shard]
+        if summary.time_ms:
+            summary = summary._replace(time_ms=summary.time_ms + int((time.monotonic() - self._opened) * 1000))
+        return [int(Code.OK), list(summary)]
 
 
 class _OnlyChange:

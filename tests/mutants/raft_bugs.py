@@ -24,7 +24,7 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.election",
-                "    state.promise(sender, VoteReply(state.term, True, time_ms=state.time_ms(), wall_ms=state.guess_ms()))",
+                "    state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))",
                 "    state.send(sender, VoteReply(state.term, True))",
             ),
         ),

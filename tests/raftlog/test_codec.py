@@ -74,7 +74,7 @@ HARD_STATES = st.builds(HardState, NUMBERS, st.none() | NUMBERS, NUMBERS, st.sam
 
 MESSAGES: st.SearchStrategy[Message] = st.one_of(
     st.builds(RequestVote, NUMBERS, LOG_IDS, st.booleans(), st.booleans()),
-    st.builds(VoteReply, NUMBERS, st.booleans(), st.booleans()),
+    st.builds(VoteReply, NUMBERS, st.booleans(), st.booleans(), NUMBERS, NUMBERS, st.booleans()),
     st.builds(
         AppendEntries, NUMBERS, LOG_IDS, st.lists(ENTRIES, max_size=5).map(lambda found: tuple(found)), NUMBERS, NUMBERS
     ),

@@ -16,6 +16,7 @@ from shardkv.client import Client
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_clock
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.shards import State
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.folder_source import open_source
 from shardkv.tools.sim.cluster import SimCluster
@@ -90,6 +91,53 @@ def test_clocks_that_are_set_while_a_group_is_down(peers: tuple[int, ...], step_
         set_clocks(world, group, step_s, *peers)
         await restart(group, 10, 0, 1)
         assert await kv.ttl("k") == pytest.approx(left_s, abs=6 if step_s < 0 else 1)
+
+    simulate(body)
+
+
+@pytest.mark.parametrize(("level", "left_s"), [(LEVEL, 98), (FIRST_LEVEL, 94)])
+def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leader(level: int, left_s: float) -> None:
+    """At the first level they may not say that they are behind: version 0.1.0 could not read it."""
+
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world, replicas=5, level=level)
+        kv, group = cluster.client(), cluster.group(1)
+        await kv.put("k", b"v", ttl=100)
+        leader = await group.wait_leader()
+        away = sorted(group.names.keys() - {leader})[:2]
+        await trio.sleep(1)
+        group.crash(*away)
+        set_clocks(world, group, -HOUR_S, leader)
+        await trio.sleep(44)
+        await kv.put("k", b"v", ttl=100)
+        await restart(group, 1, leader, *away)
+        assert await kv.ttl("k") == pytest.approx(left_s, abs=1)
+
+    simulate(body)
+
+
+@pytest.mark.parametrize("another_controller", [False, True])
+def test_the_time_of_a_move_counts_whatever_the_time_of_the_target_is(another_controller: bool) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world, shards=1, replicas=1)
+        kv, source, target = cluster.client(), cluster.group(1), cluster.group(2)
+        set_clocks(world, target, HOUR_S)
+        target.start()
+        await target.wait_leader()
+        controller = cluster._controller().controller
+        await controller.join({2: cluster._servers(2)})
+        await kv.put("k", b"v", ttl=100)
+        began, old = world.now(), source.peers[0]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(controller.move, 0, 2)
+            await world._until(lambda: old.machine.record(old.node.view, 0).state is State.FROZEN, 0.0005)
+            target.crash()
+            await trio.sleep(10)
+            target.start()
+            if another_controller:
+                nursery.cancel_scope.cancel()
+        assert (await cluster._controller().controller.init_controller()).current.shards[0] == 2
+        assert await kv.ttl("k") == pytest.approx(100 - (world.now() - began), abs=1.5)
 
     simulate(body)
 
