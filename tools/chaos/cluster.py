@@ -212,18 +212,17 @@ def _arena(system: ShardkvSystem, proxy: Proxy, rng: Random) -> Arena:
 
 
 def _prepare_environments(cluster: ChaosCluster) -> None:
-    """Give all peers failpoints, and the first peer of each group a wall clock of its own."""
+    """Give all peers failpoints, and wall clocks of their own."""
     for name in cluster.manifest.names():
         process = cluster.process(name)
         process.environment["SHARDKV_FAILPOINTS"] = ""
-        if has_own_clock(name):
-            set_clock(cluster.folder, name, 0)
-            clock = str(clock_file(cluster.folder, name))
-            process.program = ("-m", "shardkv.tools.chaos.clocked_peer", clock, *process.program[1:])
+        set_clock(cluster.folder, name, 0)
+        clock = str(clock_file(cluster.folder, name))
+        process.program = ("-m", "shardkv.tools.chaos.clocked_peer", clock, *process.program[1:])
 
 
-def has_own_clock(name: str) -> bool:
-    """Whether the wall clock of a peer can be changed: only that of the first peer of each group."""
+def is_first(name: str) -> bool:
+    """Whether this is the first peer of its group."""
     numbers = split_name(name)
     return numbers is not None and numbers[1] == 0
 

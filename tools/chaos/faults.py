@@ -24,13 +24,15 @@ from typing import Any
 
 import trio
 
+import shardkv
 from shardkv.admin import WAS_OLD
+from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
 from shardkv.tools import peer_calls
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.clocked_peer import SEEN_S
-from shardkv.tools.chaos.cluster import STORAGE, disarm, has_own_clock, own, set_clock
+from shardkv.tools.chaos.cluster import STORAGE, disarm, is_first, own, set_clock
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
 from shardkv.tools.cuts import CUTS, Cut, Hosts, Link, between, describe
 from shardkv.tools.inspect import reader
@@ -119,6 +121,10 @@ FILLED_S = 20.0
 ACKNOWLEDGED_S = 0.3
 """After this time, a leader has the acknowledgement of what a follower has committed."""
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
+NOTICED_S = 1.5
+"""After this time an idle peer has noticed that its clock was set, and has stored the time again."""
+LONG_S, BRIEF_S, AWAY_S = 1800.0, 1.0, 2.5
+"""The times to live of two keys, and for how long their peers are away."""
 
 
 @asynccontextmanager
@@ -267,8 +273,8 @@ async def pause_some(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
-    """Change the wall clocks of some peers, and change them back."""
-    names = [name for name in arena.names() if has_own_clock(name)]
+    """Change the wall clocks of some peers, at most one of each group, and change them back."""
+    names = [name for name in arena.names() if is_first(name)]
     names = sorted(rng.sample(names, rng.randint(1, len(names))))
     step = rng.choice(CLOCK_STEPS_S)
     for name in names:
@@ -279,6 +285,63 @@ async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
     finally:
         for name in names:
             set_clock(arena.folder, name, 0)
+
+
+@asynccontextmanager
+async def _keys_expire_on_time(arena: Arena) -> AsyncIterator[None]:
+    """The block takes all shard groups away for `AWAY_S`. One key must then have the right time left, and another one must
+    be gone."""
+    controllers, brief, long = client_of(arena), b"{time}brief", b"{time}long"
+    try:
+        async with shardkv.connect(list(own(arena).cluster.addresses(0).values()), deadline_s=CHANGED_S) as kv:
+            before, began = await controllers.query(deadline_s=CHANGED_S), trio.current_time()
+            await kv.put(long, b"", ttl=LONG_S)
+            await kv.put(brief, b"", ttl=BRIEF_S)
+            yield
+            read = await kv.get(brief, default=None)
+            left_s = await kv.get(long, default=None) and await kv.ttl(long)
+            passed_s = trio.current_time() - began
+            after = await controllers.routing(deadline_s=CHANGED_S)
+    except* KvError as group:
+        raise NotStruck(f"keys that expire were not checked: {leaves(group)[0]}") from group
+    if not left_s or left_s < LONG_S - 1.1 * passed_s - 1:
+        arena.findings.append(f"a key for {LONG_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
+    # The time does not count for which the last step of a move waits in the socket of a paused peer.
+    shard = shard_of(brief, len(before.shards))
+    owners = {config.shards[shard] for config in (before, after.current, after.next) if config is not None}
+    if read is not None and len(owners) == 1 and after.current.num <= before.num + 1:
+        arena.findings.append(f"a key for {BRIEF_S:g} s was read after more than {AWAY_S:g} s")
+
+
+def _shard_peers(arena: Arena) -> list[str]:
+    return [member.name for member in arena.members() if member.group]
+
+
+@asynccontextmanager
+async def clock_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Set the wall clocks of all shard groups, and then kill and start their peers. The step is no downtime."""
+    names, step = _shard_peers(arena), rng.choice((-3_600, 3_600, 86_400))
+    try:
+        async with _keys_expire_on_time(arena):
+            for name in names:
+                set_clock(arena.folder, name, step)
+            await trio.sleep(NOTICED_S)
+            await arena.kill(names)
+            await trio.sleep(AWAY_S - NOTICED_S)
+            await arena.start(names)
+        yield f"{step:+d} s"
+    finally:
+        for name in names:
+            set_clock(arena.folder, name, 0)
+    await trio.sleep(NOTICED_S)  # or the next kill would make downtime of it
+
+
+@asynccontextmanager
+async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Pause all shard groups at once. Their clocks go on, as the one that a peer uses does during a suspend."""
+    async with _keys_expire_on_time(arena), _paused(arena, _shard_peers(arena)):
+        await trio.sleep(AWAY_S)
+    yield "all shard groups"
 
 
 @asynccontextmanager
@@ -307,6 +370,10 @@ PROCESS_FAULTS = [
     Fault("pause-leader", Kind.PAUSE, "SIGSTOP of a leader, then SIGCONT", pause_leader, last_s=(0.2, 1.5)),
     Fault("pause-some", Kind.PAUSE, "SIGSTOP of some or all peers of a group", pause_some, last_s=(0.2, 1.5)),
     Fault("clock-step", Kind.CLOCK, "wall clocks jump by seconds, an hour or a day, and back", clock_step, own=True),
+    Fault(
+        "clock-restart", Kind.CLOCK, "wall clocks are set, then all shard groups restart", clock_restart, sharded=True
+    ),
+    Fault("suspend", Kind.PAUSE, "SIGSTOP of all shard groups while a key expires", suspend, sharded=True),
     Fault("rolling-restart", Kind.RESTART, "a graceful stop and a start of each peer of a group", rolling_restart),
 ]
 
