@@ -306,6 +306,22 @@ MACHINES = (
         ),
     ),
     Mutant(
+        "a-correction-is-downtime",
+        "version 0.1.0",
+        "after a restart, all that the wall clocks are ahead of the group's time counts as downtime",
+        (
+            Edit(
+                "shardkv.raftlog.group_clock", "return self.time_ms + max(wall_ms - self.wall_ms, 0)", "return wall_ms"
+            ),
+        ),
+    ),
+    Mutant(
+        "a-due-key-is-read",
+        "version 0.1.0",
+        "the first reads after a restart or a suspend return keys whose time has come",
+        (Edit("shardkv.versioned", "    if time_ms < expires_ms <= now_ms:", "    if False:"),),
+    ),
+    Mutant(
         "time-moves-back",
         "issue 19; etcd#7320, tikv#13082",
         "a new leader begins with its own clock, whatever the log and the others say, and old times count again",

@@ -9,6 +9,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     ledger      records what the state machines do, and checks it
     run         plays one seed and gives the verdict
     returning   a last phase of some worlds: a peer comes back while clients write
+    downtime    another one: clocks are corrected, and a group is down or suspended
     campaign    plays many seeds
     story       shows one seed to people
 """

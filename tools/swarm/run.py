@@ -38,6 +38,7 @@ from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate, sub_rng
 from shardkv.tools.swarm.changes import Changer
 from shardkv.tools.swarm.clients import Liar, SwarmClient, crowd, key_name, value_of
+from shardkv.tools.swarm.downtime import Downtime, drawn
 from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
@@ -216,6 +217,7 @@ class Run:
                 await self._safety()
                 await self._liveness()
                 await self._drill()
+                await self._downtime()
                 self._check_end()
         finally:
             self._account()
@@ -327,6 +329,12 @@ class Run:
                 self.nemesis.mark(name)
 
         await self._in_time(name, drill)
+
+    async def _downtime(self) -> None:
+        """See `shardkv.tools.swarm.downtime`. Not in worlds in which a disk may be nearly full."""
+        if (what := drawn(self.shape.seed)) and not (self.shape.returning or self.shape.full_leaders):
+            phase = Downtime(self.nemesis, self.cluster._controller().controller, self.world.rng("downtime"))
+            await self._in_time(f"keys are read after {what}", lambda: phase.run(what))
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]
