@@ -233,6 +233,48 @@ MACHINES = (
         ),
     ),
     Mutant(
+        "a-lock-entered-too-late",
+        "our own: a short outage",
+        "a block is entered although the answer came after the lock's time",
+        (
+            Edit("shardkv.lock", "if token and asked.age_s() > self._sure_s / 2:", "if False:"),
+            Edit("shardkv.lock", "if token and asked.age_s() < self._sure_s:", "if token:"),
+            Edit("shardkv.lock", "            if hold.left_s() > 0:", "            if True:"),
+        ),
+    ),
+    Mutant(
+        "a-shared-lock-lets-two-in",
+        "our own: threads that share a lock object",
+        "tasks that share a lock object also share the value in its key, and each takes the other's for its own",
+        (
+            Edit(
+                "shardkv.lock",
+                "trio.Semaphore(1)",
+                "trio.Semaphore(2)\n        self._value = client._router.rng.randbytes(16)",
+            ),
+            Edit("shardkv.lock", '        self._value = b""\n', "        self._value = lock._value\n"),
+            Edit("shardkv.lock", "        self._value = self._client._router.rng.randbytes(16)\n", ""),
+        ),
+    ),
+    Mutant(
+        "a-watch-reset-by-others",
+        "our own: thousands of unrelated writes",
+        "a watch is reset whenever a peer does not remember its position",
+        (Edit("shardkv.client_watch", "elif shard.is_whole and continues(", "elif False and continues("),),
+    ),
+    Mutant(
+        "a-watch-compares-no-deletes",
+        "our own: the price of no reset",
+        "a watch that reads its keys again says nothing about those that are gone",
+        (Edit("shardkv.client_watch", "                changes.append(Change(key, None, 0))\n", ""),),
+    ),
+    Mutant(
+        "no-position-in-the-present-state",
+        "our own: a program that keeps each position",
+        "the position is empty during the present state, so a watch that continues there misses a delete",
+        (Edit("shardkv.client_watch", "(changes, dict.fromkeys(self._shards, _NOWHERE))", "(changes, {})"),),
+    ),
+    Mutant(
         "a-watch-forgets",
         "issue 19; etcd#18667",
         "a watch whose position is older than what the peer remembers goes on, and has missed changes",

@@ -1,9 +1,10 @@
 """The load of a chaos run: clients that work while faults happen, and what they count.
 
-A `Workload` says what the clients do, and judges the result. There are three of our own:
+A `Workload` says what the clients do, and judges the result. There are four of our own:
 
 * `KvWorkload`: gets, puts and deletes on a few keys. The checker judges whether the answers are linearizable.
 * `ObjectWorkload`: the operations of a `System` that is not a key/value store, such as a counter or a queue.
+* `WatchesAndLocks`: a watcher that keeps a copy, and holders of a lock, beside the clients of `KvWorkload`.
 * `Bulk`: a steady stream of large writes beside the other clients. It makes the peers compact their logs, so that a
   follower that was away needs a snapshot.
 """
@@ -11,8 +12,9 @@ A `Workload` says what the clients do, and judges the result. There are three of
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any, TextIO
 
@@ -20,7 +22,7 @@ import trio
 
 import shardkv
 from shardkv.client import find_token
-from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.chaos.servers import MISTAKES, SystemClient
@@ -29,6 +31,7 @@ from shardkv.tools.checker.history import NOT_TOLD, History, Op, to_line
 from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.search import Model, Verdict
 from shardkv.tools.machine_cluster import CommandClient
+from shardkv.tools.watchers_and_holders import PREFIX, Holders, RecipeBroken, Watcher, flood, replace_item
 
 BLOCKED_S = 0.5
 """An operation that takes longer than this counts as blocked, in seconds."""
@@ -379,6 +382,55 @@ class ObjectWorkload(JudgedWorkload):
 def usual_workload(system: type[System] | None, file: TextIO | None = None) -> JudgedWorkload:
     """What the clients do if the user has no workload."""
     return KvWorkload(file=file) if system is None or system.model is None else ObjectWorkload(system, file)
+
+
+FLOOD_EVERY_S = 10.0
+"""The mean time between two floods of writes that nobody watches."""
+
+
+class WatchesAndLocks:
+    """A watcher that keeps a copy of some keys, writers of these and of other keys, and holders of a lock."""
+
+    def __init__(self) -> None:
+        self.watcher = Watcher()
+        self._holders = Holders(clocks_agree=False)
+        self._wrong: list[str] = []
+
+    async def work(self, client: LoadClient) -> None:
+        """Work for ever, or until something is wrong."""
+        rng = client.rng
+
+        async def again_and_again(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
+            while True:
+                await trio.sleep(rng.expovariate(1 / pause_s))
+                with suppress(KvError):
+                    await work()
+
+        try:
+            async with client.connect() as kv, client.connect() as other, trio.open_nursery() as nursery:
+                self.watcher.connect(other)
+                nursery.start_soon(self.watcher.follow, rng)
+                nursery.start_soon(again_and_again, 0.2, lambda: replace_item(kv, rng))
+                nursery.start_soon(again_and_again, FLOOD_EVERY_S, lambda: flood(kv))
+                shared, own = (one.lock(PREFIX + b"lock", ttl=3) for one in (kv, other))
+                for lock in (shared, shared, own):
+                    nursery.start_soon(again_and_again, 0.5, partial(self._holders.hold, kv, lock, 0.1))
+        except* (RecipeBroken, KvError) as group:
+            self._wrong += map(str, leaves(group))
+
+    async def judge(self, client: LoadClient) -> list[str]:
+        """Let the watcher go on at its position until it has what is stored. Return what is wrong, one line each."""
+        async with client.connect() as kv:
+            try:
+                self._holders.check()
+                self.watcher.connect(kv)
+                with trio.fail_after(FINAL_S):
+                    await self.watcher.catch_up(kv)
+            except (RecipeBroken, KvError) as error:
+                self._wrong.append(str(error))
+            except trio.TooSlowError:
+                self._wrong.append(f"a watch does not come to show what is stored: it has {sorted(self.watcher.copy)}")
+        return self._wrong
 
 
 VALUE_BYTES = 64 << 10

@@ -25,7 +25,7 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.faults import Fault, Kind, NotStruck, chosen_faults, random_move
-from shardkv.tools.chaos.load import Bulk, LoadClient, Meter, Workload, usual_workload
+from shardkv.tools.chaos.load import Bulk, KvWorkload, LoadClient, Meter, WatchesAndLocks, Workload, usual_workload
 from shardkv.tools.chaos.machine import MachineCluster, MachineSystem
 from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, Band, Nemesis, Tally
 from shardkv.tools.chaos.places import Place
@@ -102,6 +102,7 @@ class _Run:
     meter: Meter
     tell: Callable[[str], None]
     bulk: Bulk | None = None
+    watches: WatchesAndLocks | None = None
 
     def client(self, name: str, routes: dict[str, str], number: int = 0) -> LoadClient:
         system, rng = self.arena.system, Random(f"{self.plan.seed} {name}")
@@ -119,6 +120,9 @@ class _Run:
             if self.plan.bulk_bytes_s:
                 self.bulk = Bulk(self.plan.bulk_bytes_s)
                 nursery.start_soon(self.bulk.work, self.client("bulk", routes))
+            if own and self.plan.machine is None and isinstance(self.workload, KvWorkload):
+                self.watches = WatchesAndLocks()
+                nursery.start_soon(self.watches.work, self.client("watches", routes))
             if self.plan.moves and len(self.arena.gids) > 2:
                 nursery.start_soon(self._move, Random(f"{self.plan.seed} moves"))
             pause_s = PAUSE_S if own else SYSTEM_PAUSE_S
@@ -181,6 +185,8 @@ class _Run:
         if self.bulk is not None:
             self.outcome.bulk_bytes = self.bulk.written_bytes
             findings += await self.bulk.judge(self.client("bulk judge", {}))
+        if self.watches is not None:
+            findings += await self.watches.judge(self.client("watches judge", {}))
         self.tell("checking the servers themselves")
         findings += await call(self.arena.system.check) or []
         self.outcome.judged = self.arena.system.checked or f"{len(self.workload.history())} operations judged"

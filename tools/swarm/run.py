@@ -169,7 +169,9 @@ class Run:
         self.nemesis = Nemesis(world, self.cluster, self.shape, self.changers, faults)
         calm = not (self.shape.drift or self.shape.wall_clocks_apart)
         clocks_agree = calm and all(fault.name != "set a wall clock" for fault in faults)
-        self.recipes = Recipes(self.cluster, world.rng("recipes"), self.shape.deadline_s, clocks_agree)
+        self.recipes = Recipes(
+            self.cluster, world.rng("recipes"), self.shape.deadline_s, clocks_agree, self.shape.floods
+        )
         self.upgrade = Upgrade(self.cluster, self.nemesis)
         self.verdict = Verdict()
         if story is not None:
@@ -508,6 +510,8 @@ class Run:
         marks = {f"fault: {name}": count for name, count in self.nemesis.marks.items()}
         marks |= {f"core: {name}": count for name, count in self.watch.marks.items()}
         marks |= {f"world: {name}": 1 for name in features(self.shape)}
+        if self.recipes.resets:
+            marks["client: watch reset"] = self.recipes.resets
         for changer in self.changers:
             for name, count in changer.done.items():
                 marks[f"change: {name}"] = marks.get(f"change: {name}", 0) + count

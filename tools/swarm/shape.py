@@ -102,6 +102,11 @@ class Shape:
     raft: RaftConfig
     limits: NodeLimits
 
+    @property
+    def floods(self) -> bool:
+        """Whether a client makes thousands of changes that nobody watches. Small pages would make its keys slow to move."""
+        return self.recipes and self.page_bytes >= 1 << 20
+
     def __str__(self) -> str:
         store = (
             self.store if self.store == "kvsrv" else f"kvraft {self.controllers}{' service' if self.service else ''}"
@@ -136,6 +141,7 @@ def features(shape: Shape) -> list[str]:
         "shards that move": shape.groups > 1 and shape.changers > 0,
         "scans": shape.scans,
         "counters, transactions, expiry, watches and locks": shape.recipes,
+        "thousands of unrelated writes": shape.floods,
         "large values": shape.value_bytes > 0,
         "many rows": shape.rows > 0,
         "more clients than sessions": shape.crowd > shape.sessions_max,
