@@ -140,7 +140,7 @@ class GroupClock:
     def to_store(self, slack: Slack) -> StoredTime | None:
         """What the caller must store now. None if what is stored is good enough, or if the time is not known."""
         time_ms, wall_ms, stored = self.followed_ms(), self._wall_ms(), self._stored
-        if not time_ms or (stored is None and slack is ALONE):  # nothing depends on it yet
+        if not time_ms or (stored is None and slack == ALONE):  # nothing depends on it yet
             return None
         if stored is not None:
             age_ms = time_ms - stored.time_ms
