@@ -14,6 +14,7 @@ import shardkv
 from shardkv import txn
 from shardkv.client import Client
 from shardkv.raftlog.group_clock import StoredTime
+from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_clock
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shards import State
@@ -163,6 +164,23 @@ def test_a_stored_time_counts_only_if_no_other_program_has_run_since() -> None:
         assert log.get("meta", b"clock") is None
         log.put("meta", b"clock", b"damaged")
         assert read_clock(log, boot=4) is None
+
+
+def test_the_scrub_writes_a_damaged_time_again() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world)
+        group = cluster.group(1)
+        await cluster.client().put("k", b"v", ttl=100)
+        await trio.sleep(1)
+        node = group.peers[0].node
+        world._disks[group.names[0], "log"].corrupt("meta", b"clock")
+        Scrub(node, None).whole_round()
+        await node.log.drain()
+        with node.log.engine.read() as log:
+            stored = read_clock(log, node.core.state.boot)
+        assert stored is not None and stored.time_ms == pytest.approx(node.time_ms(), abs=100)
+
+    simulate(body)
 
 
 async def scanned(kv: Client) -> list[Any]:
