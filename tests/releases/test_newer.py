@@ -1,7 +1,7 @@
 """What a later version has written is refused in one line that says so, and stays as it is."""
 
+import select
 import subprocess
-import time
 from dataclasses import replace
 
 import pytest
@@ -83,11 +83,9 @@ def test_peers_that_were_created_at_different_levels_form_no_group(files):
     commands = [[*serve_command(files / f"server-1-{peer}.toml"), "--new"] for peer in range(2)]
     peers = [subprocess.Popen(one, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) for one in commands]
     try:
-        for _ in range(600):
-            if ended := [peer for peer in peers if peer.poll() is not None]:
-                break
-            time.sleep(0.1)
-        assert ended[0].returncode == 3 and "give all its peers the same `level`" in ended[0].stderr.read()
+        (first, *_), _, _ = select.select([peer.stderr for peer in peers], [], [], 60)
+        ended = next(peer for peer in peers if peer.stderr is first)
+        assert ended.wait(60) == 3 and "give all its peers the same `level`" in first.read()
     finally:
         for peer in peers:
             peer.kill()
