@@ -131,17 +131,13 @@ class SimPeer:
         self.scope.cancel()
 
 
-def _about_the_group(
-    forming: Formation, levels: Callable[[Request], None], controllers: Callable[[], Sequence[str]], sink: RequestSink
-) -> RequestSink:
+def _about_the_group(forming: Formation, peer: Callable[[Request], None], sink: RequestSink) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
         elif request.method in (Method.PEER_INFO, Method.PEER_UPGRADE):
-            levels(request)
-        elif request.method == Method.PEER_INFO:
-            request.reply([int(Code.OK), {"controllers": list(controllers())}])
+            peer(request)
         else:
             sink(requests)
 
@@ -289,7 +285,7 @@ class SimGroup:
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self.names.get)
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
-            sink = _about_the_group(forming, partial(self._answer_levels, peer), lambda: self._controllers, turn)
+            sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
         else:
             host.serve(self._gid, self._guarded(partial(answer_commands, node), fatal))
@@ -302,10 +298,10 @@ class SimGroup:
         if self._service is not None:
             self._service(self, peer, alive)
 
-    def _answer_levels(self, peer: int, request: Request) -> None:
+    def _about_the_peer(self, peer: int, request: Request) -> None:
         alive = self.peers.get(peer)
         if alive is not None and request.method == Method.PEER_INFO:
-            request.reply([int(Code.OK), levels_of(alive.level)])
+            request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
         elif alive is not None and alive.nursery is not None:
             alive.nursery.start_soon(answer_upgrade, alive.level, request)
 
