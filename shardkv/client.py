@@ -24,7 +24,19 @@ from functools import partial, wraps
 from pathlib import Path
 from random import Random, SystemRandom
 from types import TracebackType
-from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+)
 
 import trio
 
@@ -445,6 +457,20 @@ class Client:
         rows = [Row(key, value, version) for key, value, version in found if value is not None]
         in_flight.learn_size(sum(len(row.key) + len(row.value) for row in rows))
         return rows, found[-1][0] + b"\0" if reply.fields[1] else None
+
+    async def _old_page(
+        self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any
+    ) -> tuple[list[Row], bool]:
+        """`page` of the first release: the rows, and whether more follow."""
+        rows, after = await self._page(shard, start, stop, limit, deadline_s)
+        while after is not None and not rows:  # they have expired
+            rows, after = await self._page(shard, after, stop, limit, deadline_s)
+        return rows, after is not None
+
+    if not TYPE_CHECKING:  # hidden from `dir`, the API pages and type checkers
+
+        def __getattr__(self, name: str) -> Any:
+            return object.__getattribute__(self, "_old_page" if name == "page" else name)
 
 
 class Scan:

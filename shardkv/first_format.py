@@ -51,6 +51,21 @@ def way_on(path: Path) -> str:
     )
 
 
+def old_data_elsewhere(file: Path, name: str, directory: Path) -> str:
+    """The line about a peer whose file is upgraded, but names a directory of the first release that is not beside it.
+    "" if it is not so. `way_on` would be wrong: without the settings, the upgrade makes another cluster."""
+    beside = file.absolute().parent / name
+    if beside.resolve() == directory or not is_old_peer(directory):
+        return ""
+    if (beside / "state").is_dir() and not is_old_peer(beside):
+        return f"{directory} has the format of the first release: move it away, and the migrated {beside} to its place"
+    return (
+        f"{directory} has the format of the first release. If the cluster was migrated, put the new {name} in its place. "
+        f"If not, stop all peers, gather them as server-GROUP-PEER in the folder with cluster.toml and their files, and "
+        f"run `shardkv upgrade --dir` on that folder"
+    )
+
+
 def refuse_old_peer(directory: Path) -> None:
     """Raises `FormatMismatch` if this is a peer's directory of the first release."""
     from shardkv.store.engine import FormatMismatch

@@ -163,6 +163,11 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         {"tools/a.py": HEAD + "from shardkv.tools import migration\n"},
         "tools/a.py:2:",
     ),
+    (
+        only_its_command_imports_the_migration,
+        {"tools/a.py": HEAD + "from shardkv.tools.migration.old_rules import OldMachine\n"},
+        "tools/a.py:2:",
+    ),
     (folders_are_packages, {"tests/store/test_a.py": ""}, "tests/store/__init__.py:1:"),
     (top_level_is_known, {"scripts/a.sh": ""}, "scripts:1:"),
     (top_level_is_known, {"main.py": ""}, "main.py:1:"),

@@ -341,7 +341,8 @@ def only_its_command_imports_the_migration(tree: Tree) -> list[str]:
     for source in tree.houses:
         for found in source.imports:
             lazy = source.path == MIGRATION_COMMAND and source.line(found.line).startswith(" ")
-            if MIGRATION in (found.module, f"{found.module}.{found.name}") and not lazy:
+            own = source.path.startswith("tools/migration/")
+            if f"{found.module}.{found.name}.".startswith(f"{MIGRATION}.") and not (lazy or own):
                 wrong.append(source.found(found.line, f"only a function of {MIGRATION_COMMAND} imports the migration"))
     return wrong
 

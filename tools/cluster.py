@@ -21,6 +21,7 @@ import os
 import shutil
 import signal
 import time
+from abc import ABCMeta
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -164,7 +165,7 @@ class UpReport:
     troubles: dict[str, str] = field(default_factory=dict)
 
 
-class LocalCluster:
+class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     """The cluster in one directory. `tell` gets a line for each step, for a person who waits."""
 
     def __init__(self, folder: Path, tell: Tell = lambda line: None) -> None:
@@ -679,6 +680,7 @@ def _not_usable(why: str, report: UpReport) -> str:
     return "; ".join([f"the cluster cannot be used: {why}", *report.troubles.values()])
 
 
+@LocalCluster.register  # it was one in the first release
 @with_old_members
 class ProcessCluster:
     """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end

@@ -15,9 +15,11 @@ import trio
 
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, upgrade
 from shardkv.errors import Maybe, Refused
+from shardkv.first_format import old_data_elsewhere
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.store.engine import FormatMismatch
 from shardkv.tools.peer_calls import cluster_status, controller_client, group_levels, network
 from shardkv.tools.serve import has_data
 from shardkv.tools.settings import Manifest, read_settings
@@ -95,10 +97,15 @@ def _level_of_peer(folder: Path, name: str) -> int:
     from shardkv.raftlog.storage import level_of
     from shardkv.tools.inspect.directory import open_peer
 
-    if not has_data(folder / name):
-        file = folder / f"{name}.toml"
-        return read_settings(file).level if file.exists() else FIRST_LEVEL
-    with open_peer(folder / name) as peer, peer.view() as view:
+    file, directory, level = folder / f"{name}.toml", folder / name, FIRST_LEVEL
+    if file.exists():
+        settings = read_settings(file)
+        if old := old_data_elsewhere(file, name, settings.directory):
+            raise FormatMismatch(old)
+        directory, level = settings.directory if has_data(settings.directory) else directory, settings.level
+    if not has_data(directory):
+        return level
+    with open_peer(directory) as peer, peer.view() as view:
         if view.log is None:
             return level_of(peer.stamp.version)
         base, membership = read_base(view.log)

@@ -38,6 +38,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import leaves
+from shardkv.first_format import old_data_elsewhere
 from shardkv.raftlog.net.address import address_text, is_loopback
 from shardkv.tools.settings import PeerSettings, read_settings
 from shardkv.tools.toml_file import SettingsError
@@ -168,6 +169,8 @@ def serve(
     except (SettingsError, OSError, ValueError) as error:
         return report.fail(str(error), USAGE)
     report.name = settings.name
+    if old := old_data_elsewhere(file, settings.name, settings.directory):
+        return report.fail(f"{settings.name}: {old}", STORAGE)
     if failpoints is None:
         failpoints = os.environ.get("SHARDKV_FAILPOINTS")
     if failpoints is not None and not is_loopback(settings.listen[0]):

@@ -21,9 +21,12 @@ from shardkv.raftlog.net.frames import MAGIC, FrameError, decode_welcome
 from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools import migration
+from shardkv.tools.cluster import ClusterError
 from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.inspect.export import restore_peer
-from shardkv.tools.migration import OldMachine, old_shard_of
+from shardkv.tools.migration import new_peers, old_cluster
+from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
+from shardkv.tools.processes import free_ports
 from shardkv.tools.rolling_upgrade import stored_level
 from shardkv.tools.serve import serve
 from shardkv.tools.settings import need_manifest, read_settings
@@ -62,10 +65,10 @@ def contents(folder):
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
 
-def refused(folder, code=3):
+def refused(folder, *options, code=3):
     """The last line of an upgrade that changes nothing."""
     before = contents(folder)
-    said = call("upgrade", "--dir", folder, code=code).splitlines()[-1]
+    said = call("upgrade", "--dir", folder, *options, code=code).splitlines()[-1]
     assert contents(folder) == before
     assert not (folder / WORK).exists()
     return said
@@ -88,6 +91,11 @@ def flip(file, text):
     data = file.read_bytes()
     assert text in data
     file.write_bytes(data.replace(text, text.swapcase()))
+
+
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
 
 
 # --- what is migrated ------------------------------------------------------------------------------------------------
@@ -127,7 +135,7 @@ def test_the_old_rules_give_the_state_that_the_release_has_stored(top, cases):
     compared = 0
     for directory in (*top.glob("cluster/server-*/"), *cases.glob("move*/server-*/")):
         with ExitStack() as stack:
-            peer = migration._read_peer(stack, directory, None)
+            peer = old_cluster.read_peer(stack, directory, None)
             shards = 12 if peer.stamp.gid else None
             replayed = OldMachine(None, shards)
             for entry in storage.read_entries(peer.log.txn, 1, peer.applied.index):
@@ -271,6 +279,73 @@ def test_the_export_of_one_shard_peer_gives_its_keys(top):
     assert on_disk(top / "alone") == (own, {"num": 1, "shards": [2] * 12})
 
 
+# --- the number of shards --------------------------------------------------------------------------------------------
+
+
+def test_without_controllers_the_states_say_how_many_shards_there_are(top):
+    folder = top / "cluster"
+    for directory in folder.glob("server-0-*/"):
+        shutil.rmtree(directory)
+    edit(folder / "cluster.toml", "shards = 12", "shards = 6")
+    call("upgrade", "--dir", folder, "--accept-loss")
+    assert need_manifest(folder).shards == 12
+    assert on_disk(folder)[0] == of_part(top)[0]
+
+
+def test_a_number_of_shards_that_is_wrong_or_unknown_is_refused(cases):
+    """These peers were killed before they had stored a state: their shards are only in the logs."""
+    folder = cases / "init"
+    shutil.rmtree(folder / "server-0-0")
+    edit(folder / "cluster.toml", "shards = 12", "shards = 6")
+    assert "seems to have only 6 shards" in refused(folder, "--accept-loss")
+    for file in folder.glob("*.toml"):
+        file.unlink()
+    assert "the number of shards is not known" in refused(folder, "--accept-loss")
+
+
+def test_too_many_shards_are_refused_with_the_way_out(cases):
+    edit(cases / "init/cluster.toml", "shards = 12", "shards = 16385")
+    assert "scan its keys with the first release" in refused(cases / "init")
+    with pytest.raises(ClusterError, match="scan its keys"):
+        old_cluster._configuration(json.dumps({"Num": 0, "Shards": [0] * 16385, "Groups": {}}))
+
+
+# --- data in other places --------------------------------------------------------------------------------------------
+
+
+def test_data_elsewhere_is_not_passed_over_and_gets_its_place_named(cases, capsys):
+    folder, ssd = cases / "init", cases / "ssd"
+    file, own = folder / "server-1-0.toml", folder / "server-1-0"
+    shutil.copytree(own, ssd)
+    edit(file, 'data = "server-1-0"', 'data = "../ssd"')
+    assert f"has its data in {ssd}, but the upgrade reads {own}" in refused(folder)
+    shutil.rmtree(own)
+    assert f"has its data in {ssd}" in refused(folder, "--accept-loss")
+    own.symlink_to("../ssd")
+    said = call("upgrade", "--dir", folder)
+    assert f"data in {ssd}: before the peer starts, move the old directory away from there, and {own} to" in said
+    assert said.count("has its data in") == 1
+    advice = f"move it away, and the migrated {own} to its place"
+    assert advice in call("upgrade", "--dir", folder, code=3)
+    assert serve(file) == 3
+    assert advice in capsys.readouterr().err
+    ssd.rename(cases / "old")
+    own.rename(ssd)
+    assert stored_level(folder, need_manifest(folder)) == LEVEL
+
+
+def test_links_stay_valid_and_are_named(cases):
+    folder = cases / "kvsrv"
+    for name, disk in (("server-1-0", "one"), ("server-2-0/log", "two")):
+        (folder / name).rename(cases / disk)
+        (folder / name).symlink_to(os.path.relpath(cases / disk, (folder / name).parent))
+    said = call("upgrade", "--dir", folder)
+    for name, disk in (("server-1-0", "one"), ("server-2-0/log", "two")):
+        assert f"{folder / name} was a link to {cases / disk}" in said
+        assert (folder / "before-upgrade" / name).samefile(cases / disk)
+    assert on_disk(folder) == of_case(folder)
+
+
 # --- settings --------------------------------------------------------------------------------------------------------
 
 
@@ -279,11 +354,12 @@ def test_what_the_operator_has_set_stays(top):
     for file in folder.glob("*.toml"):
         file.write_text(file.read_text().replace("insecure = false", "insecure = true"))
     file = folder / "server-1-0.toml"
-    own = 'data = "elsewhere"\nlisten = "0.0.0.0:7100"\nretain_bases = 4\nlease_reads = true'
+    (port,) = free_ports(1)
+    own = f'data = "elsewhere"\nlisten = "0.0.0.0:{port}"\nretain_bases = 4\nlease_reads = true'
     file.write_text(file.read_text().replace('data = "server-1-0"', own))
     assert "nothing is encrypted" in call("upgrade", "--dir", folder)
     found, other = read_settings(file), read_settings(folder / "server-0-0.toml")
-    assert (found.directory.name, found.listen) == ("elsewhere", ("0.0.0.0", 7100))
+    assert (found.directory.name, found.listen) == ("elsewhere", ("0.0.0.0", port))
     assert (found.keep_exports, found.lease_reads, found.secret.encrypt) == (4, True, False)
     assert (found.secret, found.admin) == (other.secret, need_manifest(folder).token.verifier)
 
@@ -335,20 +411,55 @@ def test_copies_of_running_peers_are_refused(cases):
         assert f"server-2-0 is running at {address}" in refused(cases / "init")
 
 
+@pytest.mark.parametrize("name", ["init", "kvsrv"])
+def test_running_peers_are_refused_although_no_data_is_here(cases, name):
+    for directory in (cases / name).glob("server-*/"):
+        shutil.rmtree(directory)
+    (address,) = TomlTable.read(cases / name / "cluster.toml").values["groups"]["2"]["addresses"]
+    with socket.create_server(parse_address(address)):
+        assert f"server-2-0 is running at {address}" in refused(cases / name)
+
+
+def test_the_addresses_in_a_peers_own_file_count(cases):
+    folder = cases / "init"
+    file = folder / "server-1-0.toml"
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
+        address, listen = (f"127.0.0.1:{server.getsockname()[1]}" for server in (one, other))
+        edit(file, TomlTable.read(file).values["peers"]["0"]["address"], address)
+        edit(file, "gid = 1", f'gid = 1\nlisten = "{listen}"')
+        assert f"server-1-0 is running at {address}" in refused(folder)
+        one.close()
+        assert f"server-1-0 is running at {listen}" in refused(folder)
+    call("upgrade", "--dir", folder)
+    assert need_manifest(folder).groups[1].addresses == (address,)
+
+
 def test_a_result_that_lacks_a_key_is_not_used(cases, monkeypatch):
-    batches = migration._batches
-    monkeypatch.setattr(migration, "_batches", lambda rows: (batch[1:] for batch in batches(rows)))
+    batches = new_peers._batches
+    monkeypatch.setattr(new_peers, "_batches", lambda rows: (batch[1:] for batch in batches(rows)))
     assert "the new peers do not have the" in refused(cases / "kvsrv")
 
 
-def test_it_can_be_killed_at_every_step(cases, tmp_path):
+def one_of_each_phase(kills):
+    """While it builds, while it moves the old peers away, when it has decided, and while it moves the new ones in."""
+    phases = {}
+    for left in kills:
+        marks = (f"{WORK}/result", "before-upgrade", "server-0-0")
+        phases[tuple((left / mark).exists() for mark in marks)] = left
+    return [phases[phase] for phase in ((0, 0, 1), (1, 0, 0), (1, 1, 0), (1, 1, 1))]
+
+
+@pytest.mark.parametrize(
+    "chosen", [one_of_each_phase, pytest.param(list, id="every_step", marks=[pytest.mark.system, pytest.mark.long])]
+)
+def test_it_can_be_killed(cases, tmp_path, chosen):
     folder = cases / "move.copy.done"
     before, wanted = contents(folder), of_case(folder)
     command = [sys.executable, "-m", "tests.releases.killed_everywhere", folder, tmp_path / "kills"]
     subprocess.run(command, cwd=HERE.parent.parent, check=True)
     kills = sorted((tmp_path / "kills").iterdir())
     assert len(kills) > 25
-    for left in kills:
+    for left in chosen(kills):
         assert WAY_ON in call("up", "--detach", "--dir", left, code=2)
         call("upgrade", "--dir", left)
         assert on_disk(left) == wanted

@@ -32,13 +32,14 @@ def test_a_history_by_the_old_rule_passes_with_a_warning(tmp_path) -> None:
     done = check(rewritten(b"k", 1), "--json", "--html", str(tmp_path / "why.html"))
     found = json.loads(done.stdout)
     assert (done.exit_code, found["verdict"], found["failed"]) == (0, "ok", [])
+    assert found["old_rule"] is True
     (warning,) = done.stderr.splitlines()
     assert "version 1 again" in warning and "--strict" in warning
 
 
 def test_a_history_by_todays_rule_gets_no_warning() -> None:
-    done = check(rewritten(b"k", 2))
-    assert (done.exit_code, done.stderr) == (0, "")
+    done = check(rewritten(b"k", 2), "--json")
+    assert (done.exit_code, done.stderr, json.loads(done.stdout)["old_rule"]) == (0, "", False)
 
 
 def test_strict_and_check_history_know_only_todays_rule() -> None:

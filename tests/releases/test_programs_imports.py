@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.config import shard_of
 from shardkv.raftlog.machine import Applied, AppliedAt, NotLeader, NotTaken, Unknown
 from shardkv.raftlog.types import LogId
 from shardkv.testing import ProcessCluster, SimCluster, SimpleMachine, Simulation
@@ -175,6 +176,12 @@ def test_a_simulated_cluster_has_its_clerks() -> None:
         assert await cluster.service_clerk(deadline_s=5).put("k", b"v") == 1
         await cluster.controller_clerk().leave([2])
         assert await cluster.clerk().get("k") == (b"v", 1)
+        clerk, shard = cluster.clerk(), shard_of(b"k", 2)
+        later = next(key for number in range(99) if shard_of(key := b"l%d" % number, 2) == shard)
+        await clerk.put(later, b"w")
+        assert await clerk.page(shard, b"", None, 1, 5) == ([(b"k", b"v", 1)], True)
+        assert await clerk.page(shard, b"k\0", None, 5, 5) == ([(later, b"w", 1)], False)
+        assert "page" not in dir(clerk)
         assert len(cluster.store.names) == 1
         sim.check_cluster(cluster=cluster)
         with pytest.raises(AttributeError, match="'SimCluster' object has no attribute 'other'"):
@@ -195,7 +202,12 @@ def test_a_layout_takes_retain_bases(tmp_path: Path) -> None:
 def test_a_process_cluster_has_the_members_of_a_local_cluster(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
     assert cluster.add_group.__self__.folder == cluster.folder
-    assert all(hasattr(LocalCluster, name) for name in names.LOCAL_CLUSTER)
+    assert all(hasattr(LocalCluster(tmp_path), name) for name in names.LOCAL_CLUSTER)
+    assert isinstance(cluster, LocalCluster)
+    local = cluster.leader_of.__self__
+    assert cluster.wait_leaders == local.wait_leaders
+    cluster.routes = {"server-1-0": {}}
+    assert cluster.routes == local.routes == {"server-1-0": {}}
 
 
 def test_a_plan_has_its_fields_in_the_old_order() -> None:

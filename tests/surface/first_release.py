@@ -67,6 +67,8 @@ def python_lines() -> Iterator[str]:
             yield from (f"python {CLASSES[kind]}.{member}" for member in members)
     with suppress(AttributeError):
         yield f"python shardkv.Clerk: is={shardkv.Clerk.__name__}"
+    if hasattr(object.__new__(shardkv.Client), "page"):
+        yield "python shardkv.Clerk.page"
     with suppress(TypeError):
         shardkv.connect(addresses=[])  # it does nothing before `async with`
         yield "python shardkv.connect(addresses): keyword; optional"

@@ -63,7 +63,8 @@ def check(
     Examples: shardkv check history.jsonl --html why.html
               shardkv check history.edn --model register
     Exit codes: 0 yes; 1 no; 2 a line is wrong; 3 the file cannot be read; 4 the search reached --steps without an answer.
-    --json: one object: verdict operations keys seconds failed ([{key verdict explained ops stuck conflict why}]).
+    --json: one object: verdict operations keys seconds failed ([{key verdict explained ops stuck conflict why}])
+    old_rule (true if it passes only without --strict).
     """
     from shardkv.tools.checker.history import text_of
     from shardkv.tools.checker.picture import picture
@@ -77,6 +78,7 @@ def check(
         verdict = model._judge(ops, steps_max=steps)
     except (ValueError, TypeError) as error:
         fail(f"{history}: model {name}: {error}", USAGE)
+    today = verdict
     if verdict.verdict != "ok" and name == "versioned" and not strict:
         verdict = _by_old_rule(ops, model, verdict, steps)
     seconds = time.monotonic() - began
@@ -96,7 +98,7 @@ def check(
             for key in verdict.failed
         ]
         sums = {"verdict": verdict.verdict, "operations": len(ops), "keys": len(verdict.keys)}
-        put_out({**sums, "seconds": round(seconds, 3), "failed": failed})
+        put_out({**sums, "seconds": round(seconds, 3), "failed": failed, "old_rule": verdict is not today})
     else:
         for key in verdict.failed:
             click.echo(headline(key))

@@ -31,7 +31,8 @@ def _split(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
 
 LOCAL_CLUSTER = (
     *("add_group", "remove_group", "down", "kill_all", "status", "running", "peer"),
-    *("address", "manifest", "process", "settings"),
+    *("address", "manifest", "process", "settings", "processes", "routes", "tell"),
+    *("locked", "prepare", "start_one", "wait_leaders", "leader_of"),
 )
 """A `ProcessCluster` was a `LocalCluster`, with these members."""
 
@@ -62,7 +63,12 @@ def with_old_members(cls: C) -> C:
     def old_member(self: object, name: str) -> Any:
         return members[name](self) if name in members else object.__getattribute__(self, name)
 
+    def set_member(self: Any, name: str, value: Any) -> None:
+        object.__setattr__(self._local if name in ("routes", "tell") else self, name, value)
+
     cls.__getattr__ = old_member  # type: ignore[attr-defined]
+    if cls.__name__ == "ProcessCluster":
+        cls.__setattr__ = set_member  # type: ignore[assignment]
     return cls
 
 

@@ -1,0 +1,253 @@
+"""Migrate a stopped cluster of the first release: `shardkv upgrade --dir DIR`. Only that command imports this package.
+
+That release put keys into other shards, so all groups are migrated together:
+
+1. **Of each group, take the newest log**, as an election would: the highest last term, then the highest index. Among
+   enough peers to meet every majority, it has all acknowledged writes. Apply all of it by the rules of that release.
+   The stored commit index is no limit: it lags behind what was acknowledged.
+2. **Of each shard, take the newest complete copy.** During a move that is the frozen one, until the target serves it.
+3. **Write new peers**, with each key in its present shard. A change of the configuration that was running is finished.
+   The peers get new incarnations, so no old directory fits their settings. Sessions end: old clients cannot connect.
+4. **Verify** each new peer, and compare its counts and hashes with those that the old groups kept.
+
+The rows are streamed. Only the sessions, and the effects of entries that the old state lacks, are in memory.
+
+**The rule**: one rename decides. The result is built in WORK/new, and the old directories are then moved to WORK/old.
+While WORK/old exists, the next run moves them back and starts again: the old release may have run meanwhile. When it
+has been renamed to `before-upgrade`, the next run goes on moving the result into place. `cluster.toml` never goes
+missing, so no `up` of any release takes DIR for empty.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from itertools import count
+from pathlib import Path
+
+from shardkv.first_format import WORK, is_old_peer, needs_migration
+from shardkv.raftlog.net.address import address_text
+from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
+from shardkv.tools.cluster import ClusterError, LocalCluster, Tell
+from shardkv.tools.inspect.directory import structure_findings
+from shardkv.tools.migration.new_peers import verify, write_peers
+from shardkv.tools.migration.old_cluster import read_cluster
+from shardkv.tools.migration.old_settings import (
+    data_directories,
+    known_addresses,
+    peer_paths,
+    peer_settings,
+    read_old_manifest,
+    with_data,
+)
+from shardkv.tools.processes import is_locked
+from shardkv.tools.settings import (
+    FILE,
+    TOKEN_FILE,
+    Manifest,
+    settings_text,
+    write_manifest,
+)
+from shardkv.tools.toml_file import write_durably
+
+KEPT = "before-upgrade"
+"""Where the original stays, in the cluster's directory."""
+ANSWER_S = 1.0
+"""How long an address may take to show that a peer listens there."""
+
+
+def migrate(folder: Path, tell: Tell, *, accept_loss: bool = False) -> list[str]:
+    """Migrate the cluster in `folder`, or finish a migration that was interrupted. Returns the result, as lines for
+    people. With `accept_loss`, it takes what there is when acknowledged writes may be missing. Raises `ClusterError`,
+    `SettingsError`, `StoreError` and `OSError`; the original is never lost."""
+    folder = folder.resolve()
+    with LocalCluster(folder).locked(), ExitStack() as stack:
+        _undo(folder)
+        if _is_decided(folder):
+            tell("finishing an upgrade that was interrupted")
+        elif not needs_migration(folder):
+            return [f"{folder}: its upgrade is finished"]
+        else:
+            _keep_stopped(stack, folder)
+            stack.callback(_undo, folder)
+            _prepare(folder, tell, accept_loss)
+            _decide(folder)
+        return _put_in_place(folder)
+
+
+def _is_decided(folder: Path) -> bool:
+    return (folder / WORK / "result").exists() and not (folder / WORK / "old").exists()
+
+
+def _keep_stopped(stack: ExitStack, folder: Path) -> None:
+    """Raises `ClusterError` if a peer runs. Otherwise none can start before `stack` ends."""
+    for directory in peer_paths(folder):
+        running = is_locked(folder / "run" / f"{directory.name}.pid")
+        for path in (directory / "log", directory / "state"):
+            if path.is_dir():
+                try:
+                    fcntl.flock(stack.enter_context((path / OWNER_FILE).open("a+")), fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    running = True
+        if running:
+            raise ClusterError(f"{directory.name} is running: stop all peers first, with the release that started them")
+
+
+def _refuse_listening(folder: Path, manifest: Manifest) -> None:
+    """The directories may be copies from other machines, where the peers go on taking writes."""
+    for address, name in known_addresses(folder, manifest).items():
+        with suppress(OSError), socket.create_connection(address, ANSWER_S):
+            raise ClusterError(
+                f"{name} is running at {address_text(address)}: stop all peers first. If {folder} has copies of their "
+                f"directories, copy them again"
+            )
+
+
+def _refuse_data_elsewhere(folder: Path, directories: list[Path]) -> None:
+    """Only the directories in `folder` are read. A peer that has used another one may have newer writes there."""
+    gathered = {directory.resolve() for directory in directories}  # several machines may use the same path
+    for name, data in data_directories(folder).items():
+        if data.resolve() not in gathered and any((data / part).exists() for part in ("log", "state")):
+            raise ClusterError(
+                f"{name}.toml has its data in {data.resolve()}, but the upgrade reads {folder / name}, so nothing was "
+                f"changed: stop the peer, move any stale copy away, and move its directory there or link to it"
+            )
+
+
+def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
+    """Build WORK/new and WORK/result. Changes nothing else."""
+    manifest = read_old_manifest(folder)
+    directories = [path for path in peer_paths(folder) if path.is_dir()]
+    _check_folder(folder, manifest, directories)
+    work, new = folder / WORK, folder / WORK / "new"
+    for path in (work, work / "old", new):
+        path.mkdir(0o700)
+        sync_directory(path.parent)
+    if manifest is not None and not (manifest.groups[0].created if manifest.local else directories):
+        lines = [f"{folder}: the settings are upgraded; there was no data here"]
+    else:
+        with ExitStack() as stack:
+            old = read_cluster(stack, directories, manifest, tell)
+            if old.doubts and not accept_loss:
+                raise ClusterError(
+                    f"acknowledged writes could be lost, so nothing was changed: {'; '.join(old.doubts)}. Put the "
+                    f"directories into {folder}, or give --accept-loss to migrate what there is"
+                )
+            manifest = with_data(manifest, old)
+            write_peers(new, manifest, old, tell)
+        verify(new, manifest, old.totals, tell)
+        lines = [f"{folder}: {old.totals.rows} keys and {len(old.history)} configurations are migrated and verified"]
+        lines += [f"writes may be lost: {doubt}" for doubt in old.doubts]
+    write_manifest(new, manifest)
+    for gid, group in manifest.groups.items():
+        for peer in range(len(group.addresses)):
+            settings = peer_settings(manifest, folder, gid, peer)
+            write_durably(new / f"{settings.name}.toml", settings_text(settings, folder), secret=True)
+    write_durably(work / "result", "\n".join([*lines, *_next_steps(folder, manifest)]))
+
+
+def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Path]) -> None:
+    """Raises `ClusterError` unless this is the one place for the whole cluster, and all its peers are old and stopped."""
+    for directory in directories:
+        state = directory / "state"
+        if not is_old_peer(directory) and state.is_dir() and not structure_findings(state):
+            raise ClusterError(
+                f"{directory} has the present format, but other files in {folder} have that of the first release: "
+                f"remove those that do not belong to this cluster"
+            )
+    if manifest is None:
+        return
+    if not (manifest.local or directories or peer_paths(folder, ".toml")):
+        raise ClusterError(
+            f"{folder} has only a copy of {FILE}: upgrade the folder with the files of all peers, and copy "
+            f"{FILE} and {TOKEN_FILE} from there"
+        )
+    _refuse_listening(folder, manifest)
+    _refuse_data_elsewhere(folder, directories)
+
+
+def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
+    yield f"clients need the token in {folder / TOKEN_FILE}"
+    if manifest.secret is not None and manifest.secret.encrypt is False:
+        yield "as before, nothing is encrypted"
+    if manifest.local:
+        yield f"`shardkv up --detach --dir {folder}` starts the cluster"
+    elif manifest.groups[0].created:
+        yield "copy each peer's file and directory to its machine, instead of the old ones, and run `shardkv serve FILE`"
+        for name, data in data_directories(folder).items():
+            if folder / name not in (Path(os.path.normpath(data)), data.resolve()):
+                yield (
+                    f"{name}.toml has its data in {os.path.normpath(data)}: before the peer starts, move the old "
+                    f"directory away from there, and {folder / name} to its place"
+                )
+    else:
+        yield "copy each peer's file to its machine. If the peers have data there, gather it here and upgrade again"
+
+
+def _decide(folder: Path) -> None:
+    """Take the old directories out of use, and copy the old files. Then make the one rename that decides."""
+    work, old = folder / WORK, folder / WORK / "old"
+    for path in (folder / FILE, *peer_paths(folder, ".toml")):
+        if path.exists():
+            sync_file(Path(shutil.copy(path, old)))
+    sync_directory(old)
+    moved = [path for path in (*peer_paths(folder), folder / "logs") if os.path.lexists(path)]
+    links = _keep_links(folder, moved)
+    _move(moved, old)
+    names = (KEPT if number == 1 else f"{KEPT}-{number}" for number in count(1))
+    kept = next(folder / name for name in names if not os.path.lexists(folder / name))
+    result = "\n".join([(work / "result").read_text(encoding="utf-8"), *links])
+    write_durably(work / "result", f"{result}\nthe original is in {kept}: delete it when you no longer need it")
+    old.rename(kept)
+    sync_directory(folder)
+    sync_directory(work)
+
+
+def _keep_links(folder: Path, moved: list[Path]) -> list[str]:
+    """Make the links that lead out of `moved` absolute, so that they stay valid. Returns a line about each."""
+    real = [path for path in moved if not path.is_symlink()]
+    lines = []
+    for link in (*moved, *(inner for path in real for inner in sorted(path.rglob("*")))):
+        if link.is_symlink() and not any(map((target := link.resolve()).is_relative_to, real)):
+            if not link.readlink().is_absolute():
+                (new := folder / WORK / "link").symlink_to(target)
+                new.replace(link)
+                sync_directory(link.parent)
+            lines.append(
+                f"{link} was a link to {target}, which keeps the original. The new one is no link: move it if it "
+                f"belongs on that disk"
+            )
+    return lines
+
+
+def _undo(folder: Path) -> None:
+    """Go back from a migration that was not decided."""
+    work, old = folder / WORK, folder / WORK / "old"
+    if not work.exists() or _is_decided(folder):
+        return
+    (work / "result").unlink(missing_ok=True)  # before WORK/old goes: a result alone means that it was decided
+    sync_directory(work)
+    _move([path for path in (*peer_paths(old), old / "logs") if os.path.lexists(path)], folder)
+    shutil.rmtree(work)
+    sync_directory(folder)
+
+
+def _put_in_place(folder: Path) -> list[str]:
+    work = folder / WORK
+    _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == FILE, path.is_file())), folder)
+    lines = (work / "result").read_text(encoding="utf-8").splitlines()
+    shutil.rmtree(work)
+    sync_directory(folder)
+    return lines
+
+
+def _move(paths: list[Path], folder: Path) -> None:
+    """Move into a folder, durably. It replaces files, but no directory that has something in it."""
+    for path in paths:
+        path.rename(folder / path.name)
+        sync_directory(folder)
+        sync_directory(path.parent)

@@ -1,0 +1,151 @@
+"""Write the new peers, and verify them (steps 3 and 4 of the migration)."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from shardkv.config import ShardConfig, shard_of
+from shardkv.ctrler import config_store
+from shardkv.ctrler.api import PastConfig
+from shardkv.ctrler.service import create_controller
+from shardkv.group_machine import GroupMachine
+from shardkv.host import create_peer
+from shardkv.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
+from shardkv.protocol import EMPTY_SUMMARY, Code, Install
+from shardkv.raftlog import storage
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.cluster import ClusterError, Tell
+from shardkv.tools.inspect.directory import open_peer
+from shardkv.tools.inspect.verify import verify_peer
+from shardkv.tools.migration.old_cluster import OldCluster
+from shardkv.tools.migration.old_rules import (
+    Row,
+    Totals,
+)
+from shardkv.tools.settings import (
+    Manifest,
+    PeerSettings,
+)
+from shardkv.versioned import Contents, encode_row
+
+BATCH_BYTES = 4 << 20
+"""About so much is written to a peer in one transaction."""
+TELL_S = 2.0
+"""How often the copy says how far it is."""
+
+
+class _NewPeer:
+    """Creates a peer, and fills its state as if a snapshot had brought it."""
+
+    def __init__(self, stack: ExitStack, settings: PeerSettings) -> None:
+        self._spec = spec = settings.spec()
+        (create_peer if spec.gid else create_controller)(spec)
+        self._machine: VersionedMachine = GroupMachine(spec.shards) if spec.gid else KvMachine()
+        self._kvsrv = (spec.gid, spec.store) == (0, "kvsrv")
+        tables = kvsrv_tables(self._machine) if self._kvsrv else storage.state_tables(self._machine.tables)
+        engine = stack.enter_context(closing(LmdbEngine.open(spec.directory / "state", tables, spec.stamp("state"))))
+        self._state = engine if self._kvsrv else storage.SlotEngine(engine, self._machine.tables, 0)
+
+    def serve(self, config: ShardConfig) -> None:
+        """Give it the shards that its group owns, empty."""
+        with self._state.write() as txn:
+            for shard in config.shards_of(self._spec.gid):
+                reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), 0)
+                assert reply == [Code.OK], reply
+
+    def add(self, rows: Mapping[int, list[Row]]) -> None:
+        """Add rows, by shard. A shard's number of changes must reach its highest version, or a version would come twice."""
+        with self._state.write() as txn:
+            for shard, some in rows.items():
+                contents = Contents(shard, self._machine.record(txn, shard))
+                for key, payload in some:
+                    contents.replace(txn, key, None, payload)
+                    contents.changes = max(contents.changes, int.from_bytes(payload[:8]))
+                self._machine.put_record(txn, shard, contents.record())
+
+    def finish(self) -> None:
+        """Compact the log. If it began at entry 1, a peer that loses its state would build an empty one from it."""
+        if self._kvsrv:
+            return
+        spec = self._spec
+        with closing(LmdbEngine.open(spec.directory / "log", storage.LOG_TABLES, spec.stamp("log"))) as log:
+            with log.write() as txn:
+                *_, last = storage.read_entries(txn)
+                storage.write_reset(txn, last.id, spec.membership)
+        with self._state.write() as txn:
+            storage.write_applied(txn, last.id, spec.membership, self._machine.state_hash(txn))
+
+
+def _controller_rows(manifest: Manifest, history: list[PastConfig]) -> list[Row]:
+    records = {config_store.config_key(past.config.num): config_store.pack_past(past) for past in history}
+    if history:
+        config, request, begun_ms, _ = history[-1]
+        records[config_store.NEXT] = config_store.pack_change(config_store.Change(config, request, b"", begun_ms))
+        records[config_store.CURRENT] = config_store.pack_config(config)
+        records[config_store.CLEANED] = config_store.pack_cleanup(config_store.Cleanup(config.num, frozenset()))
+    for gid, group in manifest.groups.items():
+        if gid:
+            addresses = dict(zip(manifest.names(gid), group.addresses, strict=True))
+            records[config_store.addresses_key(gid)] = config_store.pack_addresses(addresses, manifest.cluster)
+    return [(key.encode(), encode_row(1, value)) for key, value in sorted(records.items())]
+
+
+def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
+    batch, size = [], 0
+    for row in rows:
+        batch.append(row)
+        size += len(row[0]) + len(row[1]) + 200  # Python's objects
+        if size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    yield batch
+
+
+def write_peers(new: Path, manifest: Manifest, old: OldCluster, tell: Tell) -> None:
+    """Create all peers in the folder `new`, with the keys and configurations of the old cluster."""
+    config = old.history[-1].config if old.history else ShardConfig.initial(old.shards)
+    with ExitStack() as stack:
+        groups = {
+            gid: [_NewPeer(stack, manifest.settings(new, gid, peer)) for peer in range(len(group.addresses))]
+            for gid, group in manifest.groups.items()
+        }
+        for peer in groups[0]:
+            peer.add({0: _controller_rows(manifest, old.history)})
+        for peer in (peer for gid in config.groups for peer in groups[gid]):
+            peer.serve(config)
+        done, total, told = 0, old.totals.rows, time.monotonic()
+        for batch in _batches(heapq.merge(*(copy.rows() for copy in old.copies))):
+            parts: dict[int, dict[int, list[Row]]] = {}
+            for row in batch:
+                shard = shard_of(row[0], old.shards)
+                parts.setdefault(config.shards[shard], {}).setdefault(shard, []).append(row)
+            for gid, rows in parts.items():
+                for peer in groups[gid]:
+                    peer.add(rows)
+            done += len(batch)
+            if done == total or time.monotonic() - told > TELL_S:
+                tell(f"copied {done} of {total} keys")
+                told = time.monotonic()
+        for peers in groups.values():
+            for peer in peers:
+                peer.finish()
+
+
+def verify(new: Path, manifest: Manifest, wanted: Totals, tell: Tell) -> None:
+    """Read all that was written. Raises `ClusterError` unless it has exactly the rows that the old groups counted."""
+    groups: dict[int, set[Totals]] = {}
+    for gid in manifest.groups:
+        for name in manifest.names(gid):
+            tell(f"verifying {name}")
+            for finding in verify_peer(new / name).findings:
+                raise ClusterError(f"the new {name} is damaged, so nothing was changed: {finding}")
+            with open_peer(new / name) as peer, peer.view() as view:
+                records = view.machine.records(view.state, slice(None))
+            groups.setdefault(gid, set()).add(Totals.of((record.rows, record.hash) for record in records))
+    found = Totals.of(totals for gid, each in groups.items() if gid for totals in each)
+    if found != wanted or any(len(each) != 1 for each in groups.values()):
+        raise ClusterError(f"the new peers do not have the {wanted.rows} keys of the old ones, so nothing was changed")

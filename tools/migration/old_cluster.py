@@ -1,0 +1,302 @@
+"""Read the peers of the first release, and find the newest copy of each shard (steps 1 and 2 of the migration)."""
+
+from __future__ import annotations
+
+import json
+import struct
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import NamedTuple
+
+from shardkv.config import NOBODY, ShardConfig
+from shardkv.ctrler.api import PastConfig
+from shardkv.ctrler.controller import server_names
+from shardkv.first_format import state_tables_of
+from shardkv.raftlog import storage
+from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
+from shardkv.raftlog.machine import decode_operations
+from shardkv.raftlog.types import ZERO, EntryKind, LogId, Member, Membership, Mode
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.tools.cluster import ClusterError, Tell
+from shardkv.tools.inspect.reader import Unreadable, ask
+from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
+from shardkv.tools.settings import (
+    FILE,
+    Manifest,
+    peer_name,
+    split_name,
+)
+
+_DAMAGE = (StoreError, CodecError, struct.error, OSError)
+
+
+# --- the old peers ---------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class _OldLog:
+    """A log without damage. `complete`: it has all that its peer has ever acknowledged."""
+
+    txn: ReadTxn
+    base: LogId
+    last: LogId
+    membership: Membership
+    complete: bool
+
+    def follows(self, at: LogId) -> bool:
+        """Whether it has this position, and so all entries after it."""
+        return at == self.base or any(one.id == at for one in storage.read_entries(self.txn, at.index, at.index))
+
+
+@dataclass
+class _OldPeer:
+    """What can be read of a peer's directory. `trouble` says what cannot."""
+
+    name: str
+    stamp: Stamp | None = None
+    log: _OldLog | None = None
+    state: ReadTxn | None = None
+    applied: LogId = ZERO
+    membership: Membership = storage.EMPTY
+    """As of `applied`. That of a kvsrv is the server alone."""
+    kvsrv: bool = False
+    trouble: str = ""
+
+
+def read_peer(stack: ExitStack, directory: Path, cluster: bytes | None) -> _OldPeer:
+    """Open what can be read of a peer, until `stack` ends."""
+    peer = _OldPeer(directory.name)
+    gid, number = split_name(directory.name) or (0, 0)
+
+    def opened(kind: str, tables: tuple[str, ...]) -> ReadTxn:
+        path = directory / kind
+        try:
+            list(ask("probe", path, tables=tables))  # damage can kill the process that reads it
+        except Unreadable as error:
+            raise StoreError(error.why) from error
+        txn = stack.enter_context(stack.enter_context(closing(LmdbEngine.open_readonly(path, tables))).read())
+        stamp = read_stamp(txn, str(path))
+        own = peer.stamp or replace(stamp, cluster=cluster or stamp.cluster, gid=gid, peer=number)
+        if any(getattr(stamp, name) != getattr(own, name) for name in ("cluster", "gid", "peer", "incarnation")):
+            raise StoreError(f"{kind}/ belongs to another peer or cluster")
+        peer.stamp = own
+        return txn
+
+    with suppress(*_DAMAGE):
+        if gid == 0 and not (directory / "log").exists():
+            peer.state, peer.kvsrv = opened("state", state_tables_of(0, with_log=False)), True
+            assert peer.stamp is not None
+            peer.membership = Membership((Member(number, peer.stamp.incarnation),))
+            return peer
+    try:
+        peer.log = _read_log(opened("log", storage.LOG_TABLES))
+    except _DAMAGE as error:
+        peer.trouble = str(error)
+    try:
+        tables = state_tables_of(gid, with_log=True)
+        meta = opened("state", tables)
+        peer.applied, peer.membership, _ = storage.read_applied(meta)
+        slot = f"@{storage.read_slot(meta)}"
+        peer.state = storage.SlotReadTxn(meta, {name.removesuffix(slot): name for name in tables})
+    except _DAMAGE as error:
+        peer.trouble = peer.trouble or str(error)
+    return peer
+
+
+def _read_log(txn: ReadTxn) -> _OldLog:
+    hard = storage.read_hard(txn)
+    base, membership = storage.read_base(txn)
+    last = base
+    for entry in storage.read_entries(txn):
+        if entry.id.index != last.index + 1 or entry.id.term < last.term:
+            raise StoreError(f"entry {entry.id.index} of the log does not follow entry {last.index}")
+        last = entry.id
+        if entry.kind is EntryKind.MEMBERSHIP:
+            membership = unpack_membership(loads(entry.data))
+    if (reached := max(hard.log_end.index, hard.commit)) > last.index:
+        raise StoreError(f"the log ends at entry {last.index}, but had reached {reached}")
+    return _OldLog(txn, base, last, membership, hard.mode is Mode.VOTER or last >= hard.recover_to)
+
+
+class _OldGroup(NamedTuple):
+    """A group at the end of its newest log. `doubt` says why acknowledged writes may be missing, "" if none can be."""
+
+    shards: Mapping[int, OldShard]
+    size: int
+    doubt: str
+
+
+def _read_group(gid: int, peers: list[_OldPeer], shards: int | None) -> _OldGroup:
+    """The state may come from another peer than the log: it has only committed entries, and those are equal."""
+    logs = [peer.log for peer in peers if peer.log is not None]
+    states = [peer for peer in peers if peer.state is not None]
+    ways: list[tuple[LogId, _OldPeer, _OldLog | None]] = [(peer.applied, peer, None) for peer in states]
+    for peer in (*states, _OldPeer("")):
+        ways += [(log.last, peer, log) for log in logs if log.follows(peer.applied)]
+    for end, peer, log in sorted(ways, key=lambda way: (way[0], way[1].applied), reverse=True):
+        if peer.name and peer.state is None:
+            continue
+        try:
+            machine = OldMachine(peer.state, shards)
+        except _DAMAGE as error:
+            peer.state, peer.trouble = None, str(error)
+            continue
+        for entry in storage.read_entries(log.txn, peer.applied.index + 1) if log is not None else ():
+            for op in decode_operations(entry.data) if entry.kind is EntryKind.COMMAND else ():
+                machine.apply(op)
+        voters = (peer.membership if log is None else log.membership).voters
+        return _OldGroup(machine.shards, len(voters), _doubt(gid, peers, voters, end))
+    return _OldGroup({}, 0, _doubt(gid, peers, (), ZERO))
+
+
+def _doubt(gid: int, peers: list[_OldPeer], voters: tuple[Member, ...], end: LogId) -> str:
+    """Each acknowledged write is in the logs of a majority. So the logs of half the voters are enough."""
+    troubles = {peer_name(gid, member.id): "it is missing" for member in voters}
+    sound = 0
+    for peer in peers:
+        counts = peer.kvsrv or (peer.log is not None and peer.log.complete)
+        if counts and peer.stamp is not None and Member(peer.stamp.peer, peer.stamp.incarnation) in voters:
+            sound += 1
+            troubles[peer.name] = peer.trouble
+        else:
+            troubles[peer.name] = peer.trouble or "it does not have all that its peer has acknowledged"
+    listed = "; ".join(f"{name}: {trouble}" for name, trouble in sorted(troubles.items()) if trouble)
+    if not peers:
+        return f"group {gid} has no directory here"
+    if not voters or any(peer.log is not None and peer.log.last > end for peer in peers):
+        return f"group {gid} has no state that fits its newest log ({listed})"
+    if 2 * sound < len(voters):
+        return f"group {gid} needs the logs of {(len(voters) + 1) // 2} peers, and has {sound} ({listed})"
+    return ""
+
+
+# --- the old cluster -------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class OldCluster:
+    """What is to be migrated. `history` ends with the configuration that it gets, and is empty if it has none.
+    `doubts` say why acknowledged writes may be missing."""
+
+    sizes: dict[int, int]
+    store: str
+    shards: int
+    history: list[PastConfig]
+    copies: list[OldShard]
+    doubts: list[str]
+
+    @property
+    def totals(self) -> Totals:
+        """Of all its keys."""
+        return Totals.of(copy.totals for copy in self.copies)
+
+
+def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest | None, tell: Tell) -> OldCluster:
+    """Read these peers. Their rows can be read until `stack` ends. Raises `ClusterError`."""
+    peers: dict[int, list[_OldPeer]] = {0: []}
+    cluster = None if manifest is None else manifest.cluster
+    for directory in directories:
+        tell(f"checking {directory.name}")
+        peer = read_peer(stack, directory, cluster)
+        cluster = cluster if peer.stamp is None else peer.stamp.cluster
+        peers.setdefault((split_name(peer.name) or (0, 0))[0], []).append(peer)
+    tell("reading group 0")
+    groups = {0: _read_group(0, peers[0], None)}
+    history, running = _read_configurations(groups[0].shards.get(0, OldShard()))
+    configs = [past.config for past in (*history[-1:], *running)]
+    shards = _count_shards(peers, configs, manifest)
+    configs = configs if history else [ShardConfig.initial(shards), *configs]
+    # Without a configuration to go by, each group may have keys.
+    needed = {0, *(gid for config in configs for gid in config.groups), *(peers if groups[0].doubt else ())}
+    for gid in sorted((peers.keys() | needed) - {0}):
+        tell(f"reading group {gid}")
+        groups[gid] = _read_group(gid, peers.get(gid, []), shards)
+        if beyond := [number for number, copy in groups[gid].shards.items() if copy.state and number >= shards]:
+            raise ClusterError(
+                f"group {gid} has shard {max(beyond)}, but the cluster seems to have only {shards} shards, so nothing "
+                f"was changed: put its own {FILE} and its controllers there, and remove what belongs to another"
+            )
+    doubts = [groups[gid].doubt for gid in sorted(needed) if groups[gid].doubt]
+    chosen = [_newest_copy(number, groups, configs) for number in range(shards)]
+    if lost := [str(number) for number, (_, sure) in enumerate(chosen) if not sure]:
+        doubts.append(f"the newest copy of these shards is not here: {', '.join(lost)}")
+    sizes = {gid: len(names) for config in configs for gid, names in config.groups.items()}
+    sizes |= {gid: group.size or sizes.get(gid, 1) for gid, group in groups.items()}
+    store = "kvsrv" if any(peer.kvsrv for peer in peers[0]) else "kvraft"
+    found = OldCluster(sizes, store, shards, history, [copy for copy, _ in chosen], doubts)
+    _finish_change(found, running)
+    return found
+
+
+def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig], manifest: Manifest | None) -> int:
+    """The data counts before the settings. It is never guessed: with a wrong number, keys would be left out."""
+    counts = {len(config.shards): "the configuration" for config in configs}
+    for peer in (peer for gid, some in peers.items() if gid for peer in some):
+        with suppress(*_DAMAGE):
+            if peer.state is not None and (stored := peer.state.get("group", b"format")) is not None:
+                counts.setdefault(array(loads(stored), 2)[1], peer.name)
+    if len(counts) > 1:
+        listed = ", ".join(f"{where} has {number}" for number, where in counts.items())
+        raise ClusterError(f"the numbers of shards differ, so nothing was changed: {listed}")
+    if counts:
+        return checked_shards(*counts)
+    if manifest is None:
+        raise ClusterError(
+            f"the number of shards is not known, so nothing was changed: put {FILE}, the controllers, or a state/ of "
+            f"a group that has had a shard there too"
+        )
+    return manifest.shards
+
+
+def _configuration(text: str | bytes) -> ShardConfig:
+    checked_shards(len(json.loads(text)["Shards"]))
+    return ShardConfig.from_json(text)
+
+
+def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastConfig]]:
+    """Those that have been in force, and the one that a running change leads to, if there is one."""
+    records = {key.decode(): array(loads(row[8:]))[1:] for key, row in store.rows()}
+    current = _configuration(records["current"][0]).num if "current" in records else 0
+    pasts = [
+        PastConfig(_configuration(record[0]), *record[1:])
+        for key, record in records.items()
+        if key.startswith("config/")
+    ]
+    if "next" in records:
+        text, request, _, begun_ms = records["next"]
+        if (config := _configuration(text)).num > len(pasts):
+            pasts.append(PastConfig(config, request, begun_ms, time.time_ns() // 1_000_000))
+    return pasts[:current], pasts[current:]
+
+
+def _newest_copy(number: int, groups: Mapping[int, _OldGroup], configs: list[ShardConfig]) -> tuple[OldShard, bool]:
+    """The copy of a shard to take, and whether it is surely the newest: exports may be from different times. `configs`
+    are the current one, and the next one if a change was running."""
+    copies = {gid: group.shards[number] for gid, group in groups.items() if gid and number in group.shards}
+    whole = [gid for gid, copy in copies.items() if copy.state in (SERVING, FROZEN)]
+    owners = [config.shards[number] for config in configs]
+    if not whole:
+        return OldShard(), owners[0] == NOBODY and not groups[0].doubt
+    gid = max(whole, key=lambda gid: (copies[gid].num, copies[gid].state == SERVING))
+    copy = copies[gid]
+    if copy.state == FROZEN and copy.target != NOBODY and (copy.target not in groups or groups[copy.target].doubt):
+        return copy, False
+    moved_on = any(other.state == DELETED and other.num > copy.num for other in copies.values())
+    in_force = gid in owners or NOBODY in owners or copy.num > configs[0].num
+    return copy, in_force and not moved_on
+
+
+def _finish_change(old: OldCluster, running: list[PastConfig]) -> None:
+    """End the history with a configuration in which every key has an owner."""
+    keys = old.totals.rows
+    old.history += [past for past in running if not keys or NOBODY not in past.config.shards]
+    last = old.history[-1].config if old.history else ShardConfig.initial(old.shards)
+    if keys and NOBODY in last.shards:
+        groups = {gid: server_names(gid, size) for gid, size in old.sizes.items() if gid and not last.groups}
+        now_ms = time.time_ns() // 1_000_000
+        old.history.append(PastConfig(last.join(groups), b"", now_ms, now_ms))

@@ -1,0 +1,229 @@
+"""The rules by which the first release applied its log."""
+
+from __future__ import annotations
+
+import heapq
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from shardkv.config import NOBODY
+from shardkv.raftlog.codec import CodecError, array, loads
+from shardkv.raftlog.machine import Operation
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.store.records import prefix_stop, u64
+from shardkv.tools.cluster import ClusterError
+from shardkv.tools.settings import (
+    MAX_SHARDS,
+)
+from shardkv.versioned import HASH_MODULUS, row_hash
+
+Row = tuple[bytes, bytes]
+"""A key, and its version and value as they are stored. Both releases store them alike, and hash them alike."""
+
+
+ABSENT, STAGING, SERVING, FROZEN, DELETED = range(5)
+_PUT, _DELETE, _FREEZE, _CHUNK, _INSTALL, _DELETE_SHARD, _KEEP = 1, 2, 16, 17, 18, 19, 20
+_SESSIONS_MAX, _WINDOW = 4096, 128
+_KEY_BYTES, _VALUE_BYTES = 400, 1 << 20
+_RECORD = struct.Struct(">BB6s8sQQ16s")
+"""Of a shard: version, state, num, incarnation, rows, size, hash. Then the position, or where it went."""
+
+
+class Totals(NamedTuple):
+    """How many rows there are, and the sum of their hashes. It does not matter in which shards they are."""
+
+    rows: int = 0
+    hash: int = 0
+
+    @classmethod
+    def of(cls, parts: Iterable[tuple[int, int]]) -> Totals:
+        """The sum of some totals."""
+        rows = total = 0
+        for more, its_hash in parts:
+            rows, total = rows + more, (total + its_hash) % HASH_MODULUS
+        return cls(rows, total)
+
+
+def old_shard_of(key: bytes, shards: int) -> int:
+    """The shard that a key had: FNV-1a with 32 bits."""
+    found = 0x811C9DC5
+    for byte in key:
+        found = (found ^ byte) * 0x01000193 & 0xFFFFFFFF
+    return found % shards
+
+
+def checked_shards(shards: int) -> int:
+    """The number of shards. Raises `ClusterError` if only the first release can have so many."""
+    if shards > MAX_SHARDS:
+        raise ClusterError(
+            f"the cluster has {shards} shards, and one with more than {MAX_SHARDS} cannot be migrated. Nothing was "
+            f"changed: scan its keys with the first release, and put them into a new cluster with this one"
+        )
+    return shards
+
+
+@dataclass
+class _Session:
+    last_tick: int
+    horizon: int
+    acked_below: int = 0
+    answered: set[int] = field(default_factory=set)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> _Session:
+        session, at = cls(*struct.unpack_from(">QQQ", payload)), 24
+        while at < len(payload):
+            seq, length = struct.unpack_from(">QI", payload, at)
+            session.answered.add(seq)
+            at += 12 + length
+        return session
+
+
+@dataclass
+class OldShard:
+    """A group's copy of a shard. Its rows are those under `scope` in `stored`, with `changed` on top (None: deleted).
+    `target` is the group that it was frozen for."""
+
+    state: int = ABSENT
+    num: int = 0
+    totals: Totals = field(default_factory=Totals)
+    stored: ReadTxn | None = None
+    scope: bytes = b""
+    position: bytes = b""
+    target: int = NOBODY
+    changed: dict[bytes, bytes | None] = field(default_factory=dict)
+    tick: int = 0
+    horizon: int = 0
+    sessions: dict[int, _Session] = field(default_factory=dict)
+    arrived: Totals = field(default_factory=Totals)
+    """Of the sessions as they were added. An install checks it."""
+
+    def rows(self) -> Iterator[Row]:
+        """All rows, in the order of the keys."""
+        found = () if self.stored is None else self.stored.scan("rows", self.scope, prefix_stop(self.scope))
+        stored = ((key[len(self.scope) :], payload) for key, payload in found)
+        written = sorted((key, payload) for key, payload in self.changed.items() if payload is not None)
+        return heapq.merge((row for row in stored if row[0] not in self.changed), written)
+
+    def get(self, key: bytes) -> bytes | None:
+        """The row of a key."""
+        if key in self.changed or self.stored is None:
+            return self.changed.get(key)
+        return self.stored.get("rows", self.scope + key)
+
+    def set(self, key: bytes, new: bytes | None) -> None:
+        """Store or delete a row."""
+        rows = ((1, new), (-1, self.get(key)))
+        self.totals = Totals.of([self.totals, *((n, n * row_hash(key, row)) for n, row in rows if row is not None)])
+        self.changed[key] = new
+
+    def add_session(self, client: bytes, payload: bytes) -> None:
+        """Add a session as it was stored."""
+        self.sessions[int.from_bytes(client)] = _Session.decode(payload)
+        digest = blake2b(client + payload, digest_size=16).digest()
+        self.arrived = Totals.of([self.arrived, (1, int.from_bytes(digest))])
+
+    def admits(self, op: Operation) -> bool:
+        """Whether an operation is new. If so, its session remembers it."""
+        known = self.sessions.get(op.client)
+        session = known or _Session(0, self.horizon)
+        acked_below = max(session.acked_below, op.acked_below)
+        if op.seq in session.answered or op.as_of < session.horizon or not 0 <= op.seq - acked_below < _WINDOW:
+            return False
+        while known is None and len(self.sessions) >= _SESSIONS_MAX:
+            oldest = min(self.sessions, key=lambda client: self.sessions[client].last_tick)
+            self.horizon = max(self.horizon, self.sessions.pop(oldest).last_tick)
+        self.tick += 1
+        answered = {seq for seq in session.answered if seq >= acked_below} | {op.seq}
+        self.sessions[op.client] = _Session(self.tick, session.horizon, acked_below, answered)
+        return True
+
+
+class OldMachine:
+    """The state of an old group, to which entries can be applied. `shards` is their number, None for the controllers:
+    they have one, which never moves. Without `state`, it begins empty. Raises `StoreError` if the state is damaged.
+    It also takes shards beyond that number, so that the caller sees if the number is wrong."""
+
+    def __init__(self, state: ReadTxn | None, shards: int | None) -> None:
+        self._count = shards
+        self.shards = {} if shards else {0: OldShard(SERVING)}
+        if state is not None:
+            for key, payload in state.scan("shards"):
+                self.shards[int.from_bytes(key)] = _stored_shard(state, key, payload)
+
+    def apply(self, op: Operation) -> None:
+        """Apply an operation. One that is no valid command has no effect."""
+        try:
+            command = loads(op.command)
+        except CodecError:
+            return
+        match command:
+            case [int(tag), bytes(key), bytes(value), None | int() as wanted] if tag == _PUT:
+                self._write(op, key, value, wanted)
+            case [int(tag), bytes(key), None | int() as wanted] if tag == _DELETE:
+                self._write(op, key, None, wanted)
+            case [int(tag), int(number), int(num), *rest] if self._count and number >= 0 and num > 0:
+                self._move(tag, number, num, rest)
+
+    def _write(self, op: Operation, key: bytes, value: bytes | None, wanted: int | None) -> None:
+        if len(key) > _KEY_BYTES or len(value or b"") > _VALUE_BYTES or not 0 <= (wanted or 0) < 1 << 64:
+            return
+        shard = self.shards.get(old_shard_of(key, self._count or 1))
+        if shard is None or shard.state != SERVING or (op.client and not shard.admits(op)):
+            return
+        version = int.from_bytes((shard.get(key) or b"")[:8])
+        if wanted in (None, version):
+            shard.set(key, None if value is None else u64(version + 1) + value)  # a deleted key began at 1 again
+
+    def _move(self, tag: int, number: int, num: int, rest: list[Any]) -> None:
+        shard = self.shards.setdefault(number, OldShard())
+        items = array(loads(rest[1])) if tag == _CHUNK and len(rest) == 2 and rest[1] else []
+        if num < shard.num or (items and items[0] <= rest[0]):
+            return
+        if tag in (_CHUNK, _INSTALL) and num > shard.num and shard.state != SERVING:
+            shard = self.shards[number] = OldShard(STAGING, num)
+        staging = (shard.state, shard.num) == (STAGING, num)
+        match rest:
+            case [int(gid), list()] if tag == _FREEZE and shard.state == SERVING and num > shard.num:
+                if gid != NOBODY or not shard.totals.rows:
+                    shard.state, shard.num, shard.target = FROZEN, num, gid
+            case [shard.position, bytes()] if tag == _CHUNK and staging:
+                for shard.position, payload in zip(items[::2], items[1::2], strict=True):
+                    if shard.position[0] == 0:
+                        shard.set(shard.position[1:], payload)
+                    else:
+                        shard.add_session(shard.position[1:], payload)
+            case [[rows, _, of_rows, sessions, of_sessions, tick, horizon, last]] if tag == _INSTALL and staging:
+                wanted = (rows, int.from_bytes(of_rows)), (sessions, int.from_bytes(of_sessions)), last
+                if (shard.totals, shard.arrived, shard.position) == wanted:
+                    shard.state, shard.tick, shard.horizon = SERVING, tick, horizon
+                elif shard.position >= last:
+                    self.shards[number] = OldShard(STAGING, num)
+            case [] if tag == _DELETE_SHARD and shard.state == FROZEN:
+                self.shards[number] = OldShard(DELETED, num)
+            case [] if tag == _KEEP:
+                if shard.state == SERVING or (shard.state, shard.num, shard.target) == (FROZEN, num, NOBODY):
+                    shard.state, shard.num = SERVING, num
+
+
+def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
+    """Reads all its rows and sessions, and raises `StoreError` unless they are what its record says."""
+    _, kind, num, incarnation, rows, _, digest = _RECORD.unpack_from(payload)
+    if kind == DELETED:
+        return OldShard(DELETED, int.from_bytes(num))
+    scope, tail = key + incarnation, payload[_RECORD.size :]
+    shard = OldShard(kind, int.from_bytes(num), Totals(rows, int.from_bytes(digest)), state, scope)
+    shard.position = tail if kind == STAGING else b""
+    shard.target = array(loads(tail), 2)[0] if kind == FROZEN else NOBODY
+    sessions = 0
+    for name, record in state.scan("sessions", scope, prefix_stop(scope)):
+        if name == scope:
+            shard.tick, shard.horizon, sessions = struct.unpack_from(">QQQ", record)
+        else:
+            shard.add_session(name[len(scope) :], record)
+    if Totals.of((1, row_hash(*row)) for row in shard.rows()) != shard.totals or len(shard.sessions) != sessions:
+        raise StoreError(f"the rows or sessions of shard {int.from_bytes(key)} are not those that its record counts")
+    return shard

@@ -1,0 +1,150 @@
+"""Read the settings of the first release, and make those of the new cluster from them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
+from shardkv.tools.migration.old_cluster import OldCluster
+from shardkv.tools.migration.old_rules import (
+    checked_shards,
+)
+from shardkv.tools.processes import free_ports
+from shardkv.tools.settings import (
+    CLUSTER_ID_BYTES,
+    FILE,
+    FORMAT,
+    MAX_EXPORTS,
+    MAX_GROUP_PEERS,
+    SECRET_FILE,
+    STORES,
+    TOKEN_FILE,
+    GroupSpec,
+    Manifest,
+    PeerSettings,
+    new_cluster_id,
+    new_token,
+    operators_token,
+    peer_name,
+    read_token,
+    split_name,
+)
+from shardkv.tools.toml_file import SettingsError, TomlTable
+
+
+def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
+    """The directories in `folder` that are named as peers; with ".toml", their files."""
+    return sorted(path for path in folder.glob("server-*") if path.suffix == suffix and split_name(path.stem))
+
+
+def read_old_manifest(folder: Path) -> Manifest | None:
+    """The old `cluster.toml` as a new one, None if there is none. It may be a new one already, if the settings were
+    upgraded before the data was here. Then its tokens stay."""
+    files = peer_paths(folder, ".toml")
+    if not (folder / FILE).exists():
+        if files:
+            raise SettingsError(f"{folder / FILE} is missing: all peers are upgraded together, in the folder with it")
+        return None
+    found = TomlTable.read(folder / FILE)
+    found.integer("format", FORMAT, FORMAT)
+    local, groups = found.boolean("local", True), {}
+    for gid, table in found.numbered("groups", 1 << 16).items():
+        fresh = GroupSpec.fresh(table.addresses("addresses"))
+        groups[gid] = replace(fresh, created=table.boolean("created", False), active=table.boolean("active", True))
+    if 0 not in groups:
+        raise found.wrong("groups", "group 0, the controllers, is missing")
+    for table in map(TomlTable.read, files):  # a group may have been added by hand
+        addresses = tuple(peer.text("address") for peer in table.numbered("peers", MAX_GROUP_PEERS).values())
+        gid, peer = table.integer("gid", 0, (1 << 31) - 1), table.integer("peer", 0, (1 << 31) - 1)
+        group = groups.setdefault(gid, GroupSpec.fresh(addresses))
+        if not local and (own := _addresses_in(table).get(peer)):  # a peer has gone by its own file
+            addresses = tuple(address_text(own) if n == peer else at for n, at in enumerate(group.addresses))
+            groups[gid] = replace(group, addresses=addresses)
+    far = not all(is_loopback(parse_address(at)[0]) for group in groups.values() for at in group.addresses)
+    encrypt = False if found.boolean("insecure", False) or far else None
+    return Manifest(
+        found.hex("cluster", CLUSTER_ID_BYTES),
+        dict(sorted(groups.items())),
+        checked_shards(found.integer("shards", 1, 1 << 16)),
+        found.choice("store", STORES, STORES[0]),
+        local=local,
+        published=found.boolean("published", False),
+        join=found.boolean("join", True),
+        lease_reads=found.boolean("lease_reads", False),
+        keep_exports=_keep_exports(found, 0),
+        secret=read_token(folder / SECRET_FILE) or new_token(encrypt),
+        token=read_token(folder / TOKEN_FILE) or replace(operators_token(), encrypt=encrypt),
+    )
+
+
+def _addresses_in(file: TomlTable) -> dict[int, Address]:
+    return {number: table.address("address") for number, table in file.numbered("peers", MAX_GROUP_PEERS).items()}
+
+
+def known_addresses(folder: Path, manifest: Manifest) -> dict[Address, str]:
+    """Wherever the settings say that a peer may listen, with the peer's name."""
+    found: dict[Address, str] = {}
+    for path in () if manifest.local else peer_paths(folder, ".toml"):
+        file = TomlTable.read(path)
+        gid = file.integer("gid", 0, (1 << 31) - 1)
+        found |= {address: peer_name(gid, peer) for peer, address in _addresses_in(file).items()}
+        if "listen" in file:
+            host, port = file.address("listen")
+            found[{"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port] = path.stem
+    for gid, table in TomlTable.read(folder / FILE).numbered("groups", 1 << 16).items():
+        for peer, text in enumerate(table.addresses("addresses")):
+            found.setdefault(parse_address(text), peer_name(gid, peer))
+    return found
+
+
+def data_directories(folder: Path) -> dict[str, Path]:
+    """By the name of a peer: the directory that its file names."""
+    return {path.stem: folder / TomlTable.read(path).text("data") for path in peer_paths(folder, ".toml")}
+
+
+def _keep_exports(found: TomlTable, default: int) -> int:
+    return found.integer("retain_bases" if "retain_bases" in found else "keep_exports", 0, MAX_EXPORTS, default)
+
+
+def with_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
+    """The manifest with all groups of the data. Imported peers without settings become a new cluster on this machine."""
+    manifest = manifest or Manifest(new_cluster_id(), store=old.store)
+    used = {parse_address(at)[1] for group in manifest.groups.values() for at in group.addresses}
+    for gid, size in old.sizes.items():
+        if gid not in manifest.groups:
+            if not manifest.local:
+                raise SettingsError(f"the settings of group {gid} are missing: put {peer_name(gid, 0)}.toml there too")
+            used.update(ports := free_ports(size, frozenset(used)))
+            manifest = manifest.with_group(gid, GroupSpec.fresh(tuple(f"127.0.0.1:{port}" for port in ports)))
+    members = old.history[-1].config.groups if old.history else {}
+    groups = {
+        gid: replace(group, created=True, active=group.active or gid in members)
+        for gid, group in manifest.groups.items()
+    }
+    return replace(manifest, groups=groups, shards=old.shards, published=manifest.local and bool(old.history))
+
+
+def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> PeerSettings:
+    """With what the operator has written into the old file. `up` writes the files of its peers itself."""
+    settings = manifest.settings(folder, gid, peer)
+    path = folder / f"{settings.name}.toml"
+    if manifest.local or not path.exists():
+        return settings
+    old = TomlTable.read(path)
+    peers = _addresses_in(old)
+    if peers.keys() != settings.peers.keys():
+        raise old.wrong("peers", f"group {gid} has other peers in {FILE}")
+    settings = replace(
+        settings,
+        directory=folder / old.text("data"),
+        listen=old.address("listen") if "listen" in old else peers[peer],
+        peers=peers,
+        controllers=old.addresses("controllers"),
+        routes=old.routes("routes"),
+        lease_reads=old.boolean("lease_reads", False),
+        keep_exports=_keep_exports(old, 0),
+    )
+    if settings.cert is None and not is_loopback(settings.listen[0]):
+        return replace(settings, secret=replace(settings.secret, encrypt=False))
+    return settings
