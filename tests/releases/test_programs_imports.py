@@ -202,7 +202,7 @@ def test_a_layout_takes_retain_bases(tmp_path: Path) -> None:
 def test_a_process_cluster_has_the_members_of_a_local_cluster(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path)
     assert cluster.add_group.__self__.folder == cluster.folder
-    assert all(hasattr(LocalCluster(tmp_path), name) for name in names.LOCAL_CLUSTER)
+    assert set(names.LOCAL_CLUSTER) <= set(dir(LocalCluster(tmp_path)))
     assert isinstance(cluster, LocalCluster)
     local = cluster.leader_of.__self__
     assert cluster.wait_leaders == local.wait_leaders

@@ -64,7 +64,7 @@ def with_old_members(cls: C) -> C:
         return members[name](self) if name in members else object.__getattribute__(self, name)
 
     def set_member(self: Any, name: str, value: Any) -> None:
-        object.__setattr__(self._local if name in ("routes", "tell") else self, name, value)
+        object.__setattr__(vars(self).get("_local", self) if name in ("routes", "tell") else self, name, value)
 
     cls.__getattr__ = old_member  # type: ignore[attr-defined]
     if cls.__name__ == "ProcessCluster":
