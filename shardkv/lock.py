@@ -21,6 +21,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -29,7 +30,7 @@ import trio
 
 from shardkv import txn
 from shardkv.arguments import key_bytes, ttl_ms
-from shardkv.client_watch import SILENT_S
+from shardkv.client_watch import SILENT_S, Watch
 from shardkv.errors import KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.protocol import Check
 from shardkv.raftlog.net.virtual_time import VirtualClock
@@ -62,6 +63,7 @@ class Lock:
         self._deadline_s = deadline_s
         self._turn = trio.Semaphore(1)
         """One of the callers that share this object has it. It keeps it until its block ends, also if the lock is lost."""
+        self._news = _News()
         self._hold: _Hold | None = None
         """That of the caller who got the lock last."""
 
@@ -85,7 +87,11 @@ class Lock:
         return self._hold is None or self._hold.left_s() <= 0
 
     async def acquire(self) -> None:
-        """Wait for the lock. At the deadline, raises `LockHeld` if somebody else has it, and otherwise `Unavailable`."""
+        """Wait for the lock. At the deadline, raises `LockHeld` if somebody else has it, and otherwise `Unavailable`.
+
+        If the lock is lost, the next `acquire` does not wait for a `release`. From then on `lost`, `token` and `release`
+        are about the new holder. So tasks that call `acquire` need an object each; only `async with` can share one.
+        """
         await self._enter(in_block=False)
 
     async def release(self) -> None:
@@ -176,6 +182,22 @@ def _call_in(loop: trio.lowlevel.TrioToken, call: Callable[[], None]) -> None:
             loop.run_sync_soon(call)
 
 
+@dataclass(slots=True)
+class _News:
+    """What the caller who has the turn at a lock object knows. Those who wait behind it have no news of their own."""
+
+    decided: trio.Event = field(default_factory=trio.Event)
+    """Set when this caller has got the lock, or has given up."""
+    held_at: float = -inf
+    """When the lock was last known to be held. Infinite from when this caller gets it until its turn ends."""
+    watch: Watch | None = None
+    """With this it waits for another holder."""
+
+    def is_held(self) -> bool:
+        """Whether somebody is known to have the lock."""
+        return (self.watch is not None and self.watch._is_answered) or trio.current_time() - self.held_at < SILENT_S
+
+
 class _Hold:
     """One use of a lock, from the wish until the key is given back. `left_s` and `end` are for any thread. The rest runs in
     the client's loop."""
@@ -193,8 +215,7 @@ class _Hold:
         self._asked: _Moment | None = None
         """Before the request with which the servers last gave or prolonged the lock."""
         self._is_over = self._is_ended = self._has_turn = self._may_be_stored = False
-        self._seen_held_at = -inf
-        """When it was last known that somebody else has the lock."""
+        self._news = lock._news
         self._why = "no answer yet"
         self._failure: Exception | None = None
         self._loop: trio.lowlevel.TrioToken | None = None
@@ -219,6 +240,7 @@ class _Hold:
         self._scope.cancel()
         if with_turn and self._has_turn:
             self._has_turn = False
+            self._news.held_at = min(self._news.held_at, trio.current_time())
             self._turn.release()
 
     async def get(self) -> None:
@@ -243,7 +265,7 @@ class _Hold:
             raise self._failure
 
     def _timeout(self) -> Unavailable:
-        if trio.current_time() - self._seen_held_at < SILENT_S:
+        if self._news.is_held():
             return LockHeld(f"somebody else holds the lock {self._key!r:.60}")
         return Unavailable(f"the servers have not given the lock {self._key!r:.60} in time: {self._why}")
 
@@ -268,6 +290,7 @@ class _Hold:
             with self._scope:
                 await self._wait_for_turn()
                 await self._take()
+                self._news.held_at = inf
                 self._decided.set()
                 await self._keep()
         except Exception as error:  # noqa: BLE001  # tidy: a caller that waits gets it, and a holder loses the lock
@@ -284,15 +307,16 @@ class _Hold:
                     self.on_lost()
 
     async def _wait_for_turn(self) -> None:
+        while self._deadline_s == 0 and not self._turn.value:
+            if self._news.decided.is_set():
+                raise self._timeout()
+            await self._news.decided.wait()
         try:
             self._turn.acquire_nowait()
+            self._news.held_at = -inf
         except trio.WouldBlock:
-            self._seen_held_at = inf
-            if self._deadline_s == 0:
-                raise self._timeout() from None
             await self._turn.acquire()
-            self._seen_held_at = trio.current_time()
-        self._has_turn = True
+        self._has_turn, self._news.decided = True, self._decided
 
     async def _take(self) -> None:
         """Return when the lock is held, with time to renew it."""
@@ -326,9 +350,9 @@ class _Hold:
         )
         found = done.results[0]
         if not done and found.value != self._value:
-            self._may_be_stored, self._seen_held_at = before, trio.current_time()
+            self._may_be_stored, self._news.held_at = before, trio.current_time()
             return 0
-        self._seen_held_at = -inf
+        self._news.held_at = -inf
         if not done and not await self._prolong(found.version):  # an earlier attempt has stored it, who knows when
             raise Unavailable("it has expired before their answer came")
         return int(found if done else found.version)
@@ -339,15 +363,17 @@ class _Hold:
 
     async def _freed(self) -> None:
         """Wait until the key is missing."""
-        watch = self._client.watch(self._key)
+        watch = self._news.watch = self._client.watch(self._key)
         self._why = "no answer any more; earlier somebody else held it"
         try:
             async for change in watch:
                 if change.value is None:
                     return
         finally:
+            if self._news.watch is watch:  # a caller that is cancelled hands its turn on at once
+                self._news.watch = None
             if watch._is_answered:
-                self._seen_held_at = trio.current_time()
+                self._news.held_at = max(self._news.held_at, trio.current_time())
 
     async def _keep(self) -> None:
         """Return when the lock is lost."""

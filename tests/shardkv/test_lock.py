@@ -242,6 +242,40 @@ def test_tasks_that_share_a_lock_object_exclude_each_other_also_when_it_is_lost(
     simulate(body)
 
 
+@pytest.mark.parametrize("deadline_s", [0, 5])
+def test_tasks_that_share_a_lock_object_tell_a_holder_from_silence(deadline_s: float) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1)
+        kv = cluster.client(deadline_s=3)
+        lock = kv.lock("job", ttl=30, deadline_s=deadline_s)
+
+        async def outcomes() -> list[str]:
+            found = []
+
+            async def work(after_s: float) -> None:
+                await trio.sleep(after_s)
+                try:
+                    async with lock:
+                        await trio.sleep(7)
+                    found.append("in")
+                except Unavailable as error:
+                    found.append(type(error).__name__)
+
+            async with trio.open_nursery() as nursery:
+                for after_s in (0, 0, 0, 1):
+                    nursery.start_soon(work, after_s)
+            return found
+
+        assert await outcomes() == ["LockHeld"] * 3 + ["in"]
+        async with kv.lock("job", ttl=30):
+            assert await outcomes() == ["LockHeld"] * 4
+        cluster.group(1).pause(0)
+        assert await outcomes() == ["Unavailable"] * 4
+        cluster.group(1).resume(0)
+
+    simulate(body)
+
+
 def test_threads_that_share_a_lock_object_exclude_each_other(tmp_path: Path) -> None:
     with shardkv.open_sync(tmp_path) as kv, ThreadPoolExecutor(3) as pool:
         lock = kv.lock("job", ttl=60)
