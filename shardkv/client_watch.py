@@ -26,7 +26,18 @@ import trio
 from shardkv.client_session import result_of
 from shardkv.errors import Refused, Unavailable
 from shardkv.group_caller import GroupCaller
-from shardkv.protocol import MAX_PAGE_ROWS, OK_FIELDS, WATCH_S, Code, Method, Reply, continues, decode_reply, rows_of
+from shardkv.protocol import (
+    MAX_KEY_BYTES,
+    MAX_PAGE_ROWS,
+    OK_FIELDS,
+    WATCH_S,
+    Code,
+    Method,
+    Reply,
+    continues,
+    decode_reply,
+    rows_of,
+)
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.records import prefix_stop
 
@@ -110,7 +121,7 @@ class Watch:
         self._client = client.here()
         self._prefix = prefix
         self._exact = exact
-        self._stop = prefix + b"\0" if exact else prefix_stop(prefix)
+        self._stop = prefix + b"\0" if exact and len(prefix) < MAX_KEY_BYTES else prefix_stop(prefix)
         self._guard = Lock()
         """For `_ready` and `_known`. The caller may be in another thread than the client's loop."""
         self._ready: deque[tuple[Change, dict[int, int]]] = deque()
@@ -237,9 +248,13 @@ class Watch:
 
     async def _do(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
         try:
-            await step(shard)
-        except Unavailable:
-            await trio.sleep(REST_S)
+            try:
+                await step(shard)
+            except Unavailable:
+                await trio.sleep(REST_S)
+        except trio.Cancelled:  # the client starts no more steps, so nothing else would wake the caller
+            self._failure = RuntimeError("this client is closed")
+            raise
         except CodecError as error:
             self._failure = Refused(f"the server replied in another format: {error}")
         except Exception as error:  # noqa: BLE001  # tidy: the caller gets it
@@ -341,6 +356,8 @@ class Watch:
 
 
 def _positions(after: str) -> dict[int, int]:
+    if not isinstance(after, str):
+        raise TypeError(f"the position of a watch is a str, not {after!r:.60}")
     with suppress(ValueError):
         found = {int(shard): int(number) for shard, number in (item.split(":") for item in after.split(",") if after)}
         if all(0 <= number <= _NOWHERE for number in found.values()):

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import trio
 
+import shardkv
 from shardkv import server, txn, watches
 from shardkv.client import Client
 from shardkv.client_watch import Change, Watch
@@ -106,6 +109,8 @@ def test_a_watch_continues_from_a_kept_position() -> None:
         assert await anext(kv.watch("a", after=position)) == Change(b"a", b"4", 4)
         with pytest.raises(ValueError, match="not the position"):
             kv.watch("a", after="yesterday")
+        with pytest.raises(TypeError, match="is a str"):
+            kv.watch("a", after=position.encode())
         with pytest.raises(TypeError):
             kv.watch()
 
@@ -279,3 +284,40 @@ def test_an_error_goes_to_the_caller_and_the_watch_goes_on(monkeypatch: pytest.M
             await anext(kv.watch("k" * 401))
 
     simulate(body)
+
+
+def test_the_longest_keys_can_be_watched_and_waited_for() -> None:
+    async def body(world: SimWorld) -> None:
+        kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)).client()
+        await kv.put("l", b"the next key")
+        for key in (b"k" * 400, b"k" + b"\xff" * 399, b"\xff" * 400):
+            await kv.put(key, b"v")
+            assert await taken(kv.watch(key)) == [Change(key, b"v", 1)]
+        async with kv.lock("j" * 400, ttl=30):
+            with pytest.raises(shardkv.LockHeld):
+                await kv.lock("j" * 400, ttl=30, deadline_s=1).acquire()
+
+    simulate(body)
+
+
+def test_a_watch_that_waits_ends_with_its_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with a connection to a cluster, the request ends without an answer."""
+    waits = trio.Event()
+
+    async def unanswered(*args: object) -> None:
+        waits.set()
+        await trio.sleep_forever()
+
+    async def wait(watch: Watch) -> None:
+        with pytest.raises(RuntimeError, match="closed"), trio.fail_after(20):
+            await anext(watch)
+
+    async def work() -> None:
+        async with trio.open_nursery() as nursery, shardkv.open(tmp_path) as kv:
+            watch = kv.watch("k")
+            await anext(watch)
+            nursery.start_soon(wait, watch)
+            await waits.wait()
+
+    monkeypatch.setattr(Watch, "_wait", unanswered)
+    trio.run(work)
