@@ -49,7 +49,7 @@ class Recipes:
             for work in (*work_of_two, *work_of_two, self._pair, self._expire, self._item, self._look_in):
                 nursery.start_soon(self._again_and_again, work, self._client())
             if self._floods:
-                nursery.start_soon(self._again_and_again, self._flood, self._client())
+                nursery.start_soon(self._flood, self._client())
             kv = self._client()
             share = partial(self._share, kv.lock("{r}lock", ttl=LOCK_S[1], deadline_s=10))
             for _ in range(2):
@@ -116,8 +116,11 @@ class Recipes:
         await replace_item(kv, self._rng)
 
     async def _flood(self, kv: Client) -> None:
-        await trio.sleep(self._rng.uniform(1, 10))
-        await flood(kv)
+        """Twice only: in a long world, floods would take more processor time than everything else."""
+        for _ in range(2):
+            await trio.sleep(self._rng.uniform(1, 7))
+            with suppress(KvError):
+                await flood(kv)
 
     async def _look_in(self, kv: Client) -> None:
         """A watcher takes a few changes and stops, also within the present state. Later it goes on at its position."""
