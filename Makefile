@@ -31,7 +31,7 @@ MINUTES ?= 1
 COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo fast pure test test-system docs check lint types smoke simulate scenarios mutants chaos format clean
+.PHONY: help setup demo fast pure test test-system test-release docs check lint types smoke simulate scenarios mutants chaos format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -68,6 +68,8 @@ test-system: setup ## Run the tests that need more of the machine; as root, inst
 		echo "test-system: there is no Dask for this Python: no seeds are played on it" >&2
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
+
+test-release: check test-system ## Everything that a release must pass, also what is too slow for .ci/run
 
 docs: setup ## Build all pages as a site: build/docs/index.html
 	@$(PY) -c "import furo, myst_parser" 2>/dev/null || \
