@@ -328,7 +328,7 @@ class Client:
                 while True:
                     group = await finder.group()
                     if group.is_crowded and not self._is_urgent:
-                        await group.wait_turn()
+                        await group.wait_turn(in_session=session is not None)
                     reply = await write.attempt(group)
                     if reply is None:
                         await finder.silent(group)
@@ -747,8 +747,11 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
                 yield client
             finally:
                 client._run = _closed
-                if client._kept_values():  # a cancelled block does not wait for this
-                    await client._release_values()
+                try:
+                    if client._kept_values():  # a cancelled block does not wait for this
+                        await client._release_values()
+                finally:
+                    client._router.is_closed = True
     else:
         background = Background(network)
         client._run = background.awaited
@@ -757,7 +760,8 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
         finally:
             try:
                 if client._kept_values():
-                    await background.awaited(client._release_values)
+                    with suppress(RuntimeError, Maybe):  # the process is exiting
+                        await background.awaited(client._release_values)
             finally:
                 background.close()
 
@@ -891,7 +895,7 @@ class SyncClient:
                 return
         try:
             if was_open and self._client._kept_values():
-                with suppress(RuntimeError):  # the process is exiting
+                with suppress(RuntimeError, Maybe):  # the process is exiting, or another thread closes it, too
                     _finished(self._background.blocking(self._client._release_values))
         finally:
             self._background.close()

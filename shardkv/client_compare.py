@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client_session import encoded
+from shardkv.client_session import check_steps, encoded
 from shardkv.errors import Unavailable
 from shardkv.protocol import Check, GetStep, KeyCommand, Step, Transact
 
@@ -38,17 +38,17 @@ def compared_keys(command: KeyCommand) -> list[bytes]:
 def _guarded(command: Transact, found: Found) -> Transact:
     """The command with the results of its first comparisons, if the keys still have these versions."""
 
-    def decided(check: Check) -> tuple[Check, ...]:
+    def decided(check: Check) -> Check:
         if check.value is None:
-            return (check,)
+            return check
         row = found[check.key]
         if row is not None and row[0] == check.value:
-            return (check._replace(value=None),)
-        return Check(check.key), Check(check.key, 0)  # no key both exists and is missing
+            return check._replace(value=None)
+        return Check(check.key, 0, b"")  # no key is missing and has a value
 
     steps = list(_steps_of(command))
     at, first = next((at, step) for at, step in enumerate(steps) if isinstance(step, Transact))
-    steps[at] = first._replace(checks=tuple(one for check in first.checks for one in decided(check)))
+    steps[at] = first._replace(checks=tuple(map(decided, first.checks)))
     return Transact(tuple(Check(key, 0 if row is None else row[1]) for key, row in found.items()), tuple(steps))
 
 
@@ -61,6 +61,7 @@ async def write_compared(
     """Do a command that has `compared_keys`, and return what `write` would. `get` and `write` take the seconds that are
     left. Raises their errors, and `Refused` before any call if the command is too long even without the values."""
     keys, began = compared_keys(command), trio.current_time()
+    check_steps(command)
     encoded(_guarded(command, dict.fromkeys(keys)))
 
     def left_s() -> float | None:

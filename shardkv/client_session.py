@@ -87,17 +87,18 @@ class ShardSession:
             self._entered += 1
         try:
             if trio.current_time() >= self.recent_until:
-                await self._ask_tick(finder, urgent)
+                await self._ask_tick(finder)
         except BaseException:  # tidy: it is raised again
             self._entered -= 1
             self._let_in()
             raise
         self._entered -= 1
 
-    async def _ask_tick(self, finder: GroupFinder, urgent: bool) -> None:
+    async def _ask_tick(self, finder: GroupFinder) -> None:
+        """All writes to the shard wait for this request, also those of a lock. So it is always urgent."""
         async with self._asking:
             if trio.current_time() >= self.recent_until:
-                reply = await finder.read(Method.TICK, [finder.shard], urgent=urgent)
+                reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
                 # A server that does not know this call refuses it. Then the reply to the write tells the tick.
                 self.seen(reply.fields[0] if reply.code is Code.OK and type(reply.fields[0]) is int else 0)
                 self.recent_until = trio.current_time() + RECENT_S
@@ -171,12 +172,17 @@ NO_SESSION = SessionHeader(0, 0, 0, 0)
 """The header of a write without a session, like those of the labs' clerk."""
 
 
+def check_steps(command: Transact) -> None:
+    """Raise `Refused` if a transaction has too many checks and steps."""
+    count = len(command.checks) + len(command.steps) + len(command.otherwise)
+    if count > MAX_STEPS:
+        raise Refused(f"a transaction of {count} checks and steps; at most {MAX_STEPS}")
+
+
 def encoded(command: KeyCommand) -> bytes:
     """The command as it is sent. Raises `Refused` if it is too large for any server."""
     if isinstance(command, Transact):
-        count = len(command.checks) + len(command.steps) + len(command.otherwise)
-        if count > MAX_STEPS:
-            raise Refused(f"a transaction of {count} checks and steps; at most {MAX_STEPS}")
+        check_steps(command)
     data = encode_command(command)
     if len(data) > COMMAND_BYTES_MAX:
         raise Refused(f"a transaction of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")

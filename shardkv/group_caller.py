@@ -151,14 +151,21 @@ class GroupCaller:
         single peer may not know a new token yet."""
         self._attempts = 0
         """Those in progress, without those that may take any time."""
-        self._line = trio.lowlevel.ParkingLot()
+        self._line, self._session_line = trio.lowlevel.ParkingLot(), trio.lowlevel.ParkingLot()
+        self._lines = (self._line, self._session_line)
         self.is_crowded = False
         """Whether a caller with many calls should `wait_turn` before its next attempt."""
 
-    async def wait_turn(self) -> None:
+    async def wait_turn(self, *, in_session: bool = False) -> None:
         """Wait until an attempt ends, after those who wait already. The caller must then make its attempt at once: the
-        end of that one wakes the next."""
-        await self._line.park()
+        end of that one wakes the next. Writes `in_session` have a line of their own, and the two lines take turns: such a
+        write has a place in its session, for which a lock may be waiting."""
+        await (self._session_line if in_session else self._line).park()
+
+    def _wake_next(self) -> bool:
+        """False if nobody waits."""
+        self._lines = self._lines[1], self._lines[0]
+        return any(line.unpark() for line in self._lines)
 
     async def attempt(
         self,
@@ -197,7 +204,7 @@ class GroupCaller:
         finally:
             if not free:
                 self._attempts -= 1
-                self.is_crowded = self.is_crowded and bool(self._line.unpark())
+                self.is_crowded = self.is_crowded and self._wake_next()
             waited_s = trio.current_time() - began
             if attempt is None and waited_s > SHORTEST_LATE_S:
                 self._next_after(server)  # cancelled: the caller's deadlines may always be before those of the attempts

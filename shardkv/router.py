@@ -26,7 +26,7 @@ from typing import Any
 import trio
 
 from shardkv.config import ShardConfig, shard_of
-from shardkv.errors import Refused
+from shardkv.errors import Maybe, Refused
 from shardkv.group_caller import ATTEMPT_S, GroupCaller, next_attempt_s
 from shardkv.protocol import OK_FIELDS, Code, Hint, Method, Reply, decode_reply, hint_of
 from shardkv.raftlog.codec import CodecError, array
@@ -123,6 +123,8 @@ class Router:
         """How many queries have ended with a configuration or an error."""
         self.failure: Exception | None = None
         """The error of the last one."""
+        self.is_closed = False
+        """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
         self._groups: dict[int, GroupCaller] = {}
         self._hints: dict[int, Hint] = {}
 
@@ -136,7 +138,10 @@ class Router:
         return shard_of(key, len(self._routing.current.shards))
 
     def ask(self) -> None:
-        """Ask the controllers for the configuration, unless a query runs already. The caller need not wait."""
+        """Ask the controllers for the configuration, unless a query runs already. The caller need not wait. Raises
+        `Maybe` if the client is closed."""
+        if self.is_closed:
+            raise Maybe("the client was closed during the call")
         if self._asking is None:
             self._asking = scope = trio.CancelScope()
             self.rpc.start_soon(lambda: self._ask(scope))

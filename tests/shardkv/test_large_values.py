@@ -1,13 +1,15 @@
 """A compare-and-set takes any value that a put takes, and a client that closes leaves no value in its sessions."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
 
 import shardkv
 from shardkv import txn
-from shardkv.protocol import Check, GetStep, SetStep, Transact
+from shardkv.protocol import MAX_STEPS, Check, GetStep, SetStep, Transact
 from shardkv.testing import ProcessCluster, start_cluster
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.sim.world import simulate
@@ -84,3 +86,32 @@ def test_a_client_that_closes_leaves_no_value_behind(tmp_path):
     with open_peer(tmp_path / "server-1-0") as peer, peer.view() as view:
         kept = [payload for _, payload in view.state.scan("sessions")]
     assert len(kept) == 4 and not [payload for payload in kept if b"secret" in payload]
+
+
+def test_a_transaction_with_compared_values_has_as_many_steps_as_any_other():
+    async def main(world):
+        kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=1)).client()
+        more = [txn.check("key{a}")] * (MAX_STEPS - 3)
+        with pytest.raises(shardkv.Refused, match="513 checks and steps; at most 512"):
+            await swap(kv, ONE, TWO[:1000], *more, txn.check("key{a}"))
+        assert kv.requests_sent == 0
+        await kv.put("key{a}", b"")
+        assert await swap(kv, ONE, TWO[:1000], *more) == (False, [1])
+
+    simulate(main)
+
+
+def test_two_threads_close_a_client_whose_group_is_silent(monkeypatch):
+    async def silence(client):
+        waits.set()
+        await trio.sleep_forever()
+
+    waits, kv = threading.Event(), shardkv.connect_sync("127.0.0.1:1")
+    monkeypatch.setattr(shardkv.Client, "_kept_values", lambda client: [b"key"])
+    monkeypatch.setattr(shardkv.Client, "_release_values", silence)
+    kv.opened()
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(kv.close)
+        assert waits.wait(30)
+        kv.close()
+        first.result()

@@ -207,3 +207,28 @@ async def test_a_request_that_fits_into_no_frame_is_not_tried_again() -> None:
     async with TcpRpcClient() as rpc:
         with pytest.raises(TooLong, match="a frame holds"):
             await rpc.call("never dialled", Method.WRITE, [bytes(MAX_FRAME_BYTES)])
+
+
+@pytest.mark.parametrize("has_tick", [False, True])
+def test_a_lock_goes_first_also_if_writes_wait_behind_many_reads(
+    has_tick: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Those writes have all places of the session, or one of them asks for the tick."""
+    monkeypatch.setattr(group_caller, "ATTEMPTS_AT_ONCE", 20)
+
+    async def body(world: SimWorld) -> None:
+        SlowServer(world)
+        kv = client_of(world, "client", ["server"])
+        if has_tick:
+            await kv.put("k", b"v")
+        async with trio.open_nursery() as nursery:
+            for _ in range(800):
+                nursery.start_soon(kv.get, "k")
+            await trio.sleep(0.01)
+            for _ in range(WINDOW):
+                nursery.start_soon(kv.put, "k", b"v")
+            await trio.sleep(0.01)
+            assert await kv.here().put("lock", b"renewed", deadline_s=0.3) == 1
+            nursery.cancel_scope.cancel()
+
+    simulate(body)

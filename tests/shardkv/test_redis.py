@@ -689,3 +689,15 @@ def test_any_bytes_are_commands_or_an_error(data: bytes) -> None:
         assert str(error).startswith("ERR Protocol error: ")
         with pytest.raises(RedisError, match=re.escape(str(error))):
             reader.next()
+
+
+@pytest.mark.parametrize("peer", [LEADER, (LEADER + 1) % 3])
+def test_the_largest_values_are_compared(shared: Cluster, peer: int) -> None:
+    one, two = b"1" * (1 << 20), b"2" * (1 << 20)
+    with connected(shared, peer, protocol=2) as client:
+        assert said(client, "SET", "large", one) == b"OK"
+        assert said(client, "SET", "large", one, "IFEQ", two) is None
+        assert said(client, "SET", "large", two, "IFNE", one) is None
+        assert said(client, "SET", "large", two, "IFEQ", one, "GET") == one
+        assert said(client, "SET", "large", one, "IFEQ", two) == b"OK"
+        assert said(client, "DELEX", "large", "IFEQ", one) == 1

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 import pytest
 import trio
+import trio.testing
 
-from shardkv.client import Client, make_client
-from shardkv.config import shard_of
+from shardkv.client import Client, connect, make_client
+from shardkv.config import ShardConfig, shard_of
 from shardkv.controller_caller import OLD_S
 from shardkv.ctrler.api import ControllerClient
-from shardkv.errors import Unavailable
+from shardkv.errors import Maybe, Unavailable
 from shardkv.protocol import Hint
 from shardkv.raftlog.net.sim import NetConditions
 from shardkv.redis_commands import KeyCalls
-from shardkv.router import ASK_S
+from shardkv.router import ASK_S, Routing
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 
@@ -176,3 +179,20 @@ def test_the_keys_are_counted_for_redis_without_the_controllers() -> None:
         assert trio.current_time() - began < 0.5
 
     simulate(body)
+
+
+@pytest.mark.parametrize("knows_its_group", [False, True])
+async def test_calls_of_other_tasks_end_when_their_client_closes(knows_its_group: bool) -> None:
+    async def call(work: Callable[[], Awaitable[object]]) -> None:
+        with pytest.raises(Maybe, match="closed during the call"):
+            await work()
+
+    with trio.socket.socket() as nobody, trio.fail_after(5):
+        await nobody.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{nobody.getsockname()[1]}"
+        async with trio.open_nursery() as nursery, connect(address, deadline_s=None) as kv:
+            if knows_its_group:
+                kv._router._take(Routing(ShardConfig.initial(1).join({1: (address,)}), None, {1: (address,)}))
+            for work in (lambda: kv.get("k"), *[lambda: kv.put("k", b"v")] * 70):
+                nursery.start_soon(call, work)
+            await trio.testing.wait_all_tasks_blocked()
