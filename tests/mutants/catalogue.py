@@ -584,4 +584,51 @@ CONTROLLERS = (
     ),
 )
 
-MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in (*RAFT, *MACHINES, *CONTROLLERS)}
+NOT_CONTAINED = Edit("shardkv.raftlog.net.base", 'report("a task of a client has failed", error)', "raise")
+
+CLIENTS = (
+    Mutant(
+        "a-call-waits-for-the-controllers",
+        "version 0.1.0",
+        "a call that finds its group silent waits for the controllers, and does not ask the group again",
+        (Edit("shardkv.router", "self._ask(check=bool(group.denied))", "await self.router.refresh()"),),
+    ),
+    Mutant(
+        "one-controller-for-ever",
+        "version 0.1.0",
+        "a client knows only the controller that it was given",
+        (Edit("shardkv.controller_caller", "self.rpc.start_soon(ask_all)", "pass"),),
+    ),
+    Mutant(
+        "a-watch-ends-its-client",
+        "version 0.1.0",
+        "a request of a watch whose group is silent raises in the client's loop",
+        (
+            NOT_CONTAINED,
+            Edit(
+                "shardkv.client_watch",
+                "except Unavailable:\n                await trio.sleep(REST_S)",
+                "except ():\n                pass",
+            ),
+            Edit(
+                "shardkv.client_watch",
+                "except Exception as error:  # noqa: BLE001  # tidy: the caller gets it",
+                "except () as error:",
+            ),
+        ),
+    ),
+    Mutant(
+        "a-dead-peer-ends-the-client",
+        "our own: the price of learning the controllers",
+        "the task that asks for the controllers' addresses raises in the client's loop if a peer is down",
+        (NOT_CONTAINED, Edit("shardkv.controller_caller", "except (CallFailed, CodecError):", "except CodecError:")),
+    ),
+    Mutant(
+        "a-first-write-without-a-tick",
+        "version 0.1.0",
+        "a new client's write that is sent twice ends in `Maybe` if its shard has ever forgotten a session",
+        (Edit("shardkv.client_session", "await self._ask_tick(finder)", "pass"),),
+    ),
+)
+
+MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in (*RAFT, *MACHINES, *CONTROLLERS, *CLIENTS)}

@@ -29,6 +29,8 @@ from shardkv.admin import WAS_OLD
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
+from shardkv.in_flight import call_each
+from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.tools import peer_calls
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.clocked_peer import SEEN_S
@@ -123,6 +125,8 @@ ACKNOWLEDGED_S = 0.3
 CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
 NOTICED_S = 1.5
 """After this time an idle peer has noticed that its clock was set, and has stored the time again."""
+ELECTED_S = 20.0
+"""How long a call may take while its group elects a leader."""
 LONG_S, BRIEF_S, AWAY_S = 1800.0, 1.0, 2.5
 """The times to live of two keys, and for how long their peers are away."""
 
@@ -345,6 +349,71 @@ async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
+async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of the
+    client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
+    controllers, key, given = client_of(arena), b"{outage}key", await arena.some_leader(0)
+    async with shardkv.connect(own(arena).cluster.address(given), deadline_s=ELECTED_S) as kv:
+        try:
+            before = await controllers.query(deadline_s=CHANGED_S)
+            await kv.put(key, b"before")
+        except KvError as error:
+            raise NotStruck(f"the client could not begin: {error}") from error
+        await arena.kill([given])
+        with trio.move_on_after(ELECTED_S) as asking:
+            if len(arena.names(0)) > 2:
+                await kv._router.refresh()
+        if asking.cancelled_caught:
+            arena.findings.append(f"a client that was given {given} found no other controller in {ELECTED_S:g} s")
+        leader = await arena.some_leader(kv._router.owner(key))
+        await arena.kill([leader, *(name for name in arena.names(0) if name != given)])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(arena.start, [leader])
+            failure = await _failure_of_calls(kv, key)
+    if failure:
+        await arena.start(arena.names(0))
+        after = await controllers.routing(deadline_s=CHANGED_S)
+        if after.next is None and after.current.num == before.num:
+            arena.findings.append(f"while the controllers were down, a call to a group that is well failed: {failure}")
+    yield f"all controllers, and {leader}"
+
+
+async def _failure_of_calls(kv: shardkv.Client, key: bytes) -> str:
+    """Why a lock, a put, a get or a watch has failed, or "" if none has."""
+    with trio.move_on_after(2 * ELECTED_S):
+        try:
+            async with kv.lock(key + b" lock", ttl=CHANGED_S, deadline_s=ELECTED_S) as lock:
+                await kv.put(key, b"after", lock=lock)
+            await kv.get(key)
+            await anext(kv.watch(key))
+        except KvError as error:
+            return repr(error)
+        return ""
+    return f"no end after {2 * ELECTED_S:g} s"
+
+
+@asynccontextmanager
+async def aged_shard(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """More clients write to a shard than it remembers. Then its peers are paused, so that a new client sends its first
+    requests twice. Its write must not end in `Maybe`."""
+    key = b"{aged}key"
+    async with shardkv.connect(list(own(arena).cluster.addresses(0).values())) as kv:
+        visitors = [shardkv.Client(kv._router, deadline_s=CHANGED_S) for _ in range(SESSIONS_MAX + 2)]
+
+        async def first_write() -> None:
+            try:
+                await visitors[-1].put(key, b"first")
+            except KvError as error:
+                arena.findings.append(f"the first write of a client to an aged shard has failed: {error!r}")
+
+        await call_each(visitors[:-1], lambda visitor: visitor.put(key, b""))
+        async with trio.open_nursery() as nursery, _paused(arena, arena.names(kv._router.owner(key))):
+            nursery.start_soon(first_write)
+            await trio.sleep(0.5)
+    yield f"{SESSIONS_MAX + 1} clients"
+
+
+@asynccontextmanager
 async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
     """Stop the peers of a group and start them again, one after another. Each leader hands over before it stops."""
     gid = rng.choice(arena.gids)
@@ -374,6 +443,14 @@ PROCESS_FAULTS = [
         "clock-restart", Kind.CLOCK, "wall clocks are set, then all shard groups restart", clock_restart, sharded=True
     ),
     Fault("suspend", Kind.PAUSE, "SIGSTOP of all shard groups while a key expires", suspend, sharded=True),
+    Fault(
+        "controllers-down",
+        Kind.RESTART,
+        "kill -9 of all controllers and a group's leader",
+        controllers_down,
+        sharded=True,
+    ),
+    Fault("aged-shard", Kind.PAUSE, "SIGSTOP of a group that has forgotten sessions", aged_shard, sharded=True),
     Fault("rolling-restart", Kind.RESTART, "a graceful stop and a start of each peer of a group", rolling_restart),
 ]
 

@@ -10,6 +10,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     run         plays one seed and gives the verdict
     returning   a last phase of some worlds: a peer comes back while clients write
     downtime    another one: clocks are corrected, and a group is down or suspended
+    outage      three more: controllers are gone, or a shard has forgotten sessions
     campaign    plays many seeds
     story       shows one seed to people
 """

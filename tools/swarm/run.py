@@ -12,6 +12,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from random import Random
 from time import process_time
@@ -43,6 +44,7 @@ from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.swarm.nemesis import Nemesis
+from shardkv.tools.swarm.outage import Outage, outages_of
 from shardkv.tools.swarm.recipes import Recipes
 from shardkv.tools.swarm.returning import Returning, chosen
 from shardkv.tools.swarm.shape import Shape, draw, features
@@ -220,6 +222,7 @@ class Run:
                 await self._liveness()
                 await self._drill()
                 await self._downtime()
+                await self._outages()
                 self._check_end()
         finally:
             self._account()
@@ -337,6 +340,12 @@ class Run:
         if (what := drawn(self.shape.seed)) and not (self.shape.returning or self.shape.full_leaders):
             phase = Downtime(self.nemesis, self.cluster._controller().controller, self.world.rng("downtime"))
             await self._in_time(f"keys are read after {what}", lambda: phase.run(what))
+
+    async def _outages(self) -> None:
+        """See `shardkv.tools.swarm.outage`."""
+        for what in outages_of(self.shape):
+            phase = Outage(self.nemesis, self.cluster._controller().controller, self.world.rng(what))
+            await self._in_time(f"calls end when {what}", partial(phase.run, what))
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]
