@@ -29,6 +29,7 @@ from shardkv.group_caller import ATTEMPT_S, Attempt, GroupCaller, next_attempt_s
 from shardkv.protocol import (
     COMMAND_BYTES_MAX,
     MAX_STEPS,
+    MAX_VALUE_BYTES,
     Code,
     Command,
     KeyCommand,
@@ -211,6 +212,8 @@ def result_of(reply: Reply, *, uncertain: bool) -> Any:
             raise NotANumber(reply.fields[0])
         case Code.SEVERAL_SHARDS:
             raise SeveralShards(reply.fields[0])
+        case Code.TOO_LARGE if " would have " in reply.why:  # these words lack the limit, and are fixed: see `reasons`
+            raise Refused(f"{reply.why}; at most {MAX_VALUE_BYTES}")
         case _:
             raise Refused(reply.why)
 

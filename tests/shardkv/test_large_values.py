@@ -31,6 +31,8 @@ def test_a_compare_and_set_of_the_largest_values_decides_as_a_small_one(tmp_path
         assert swap(kv, ONE, TWO, txn.check("key{a}", version=version + 1, value=ONE)) == (False, [4])
         assert swap(kv, ONE, TWO, txn.check("key{a}", version=version, value=ONE)) == (True, [version + 1])
         assert kv.get("key{a}") == (TWO, version + 1)
+        with pytest.raises(shardkv.Refused, match="would have 1048577 bytes; at most 1048576"):
+            kv.append("key{a}", b"!")
         with pytest.raises(shardkv.Refused, match="at most 1052416"):
             kv.txn(txn.put("key{a}", ONE), txn.put("other{a}", ONE), when=[txn.check("key{a}", value=TWO)])
 
