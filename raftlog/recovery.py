@@ -59,6 +59,7 @@ from shardkv.raftlog.storage import (
     read_journal,
     read_slot,
     read_time,
+    went_back,
     write_base,
     write_hard,
     write_journal,
@@ -348,7 +349,7 @@ def _owing(hard: HardState, found: _Entries) -> HardState:
     to = max(hard.highest, hard.log_end, known, hard.recover_to)
     if hard.highest == ZERO:  # format 1 has no `highest`
         to = max(to, LogId(hard.term, found.last))
-    if hard.mode is Mode.RECOVERING and hard.recover_to == ZERO:  # it went back in time, and still needs its release
+    if went_back(hard):  # it still needs its release
         return replace(hard, highest=to)
     return replace(hard, mode=Mode.RECOVERING, recover_to=to, highest=to)
 

@@ -226,6 +226,12 @@ def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
     return found, wrong
 
 
+def went_back(hard: HardState) -> bool:
+    """The peer waits for a release (`shardkv.raftlog.rollback`). No repair may give it a position to recover to: its own
+    disk does not show what it has forgotten."""
+    return hard.mode is Mode.RECOVERING and hard.recover_to == ZERO
+
+
 def read_hard(txn: ReadTxn) -> HardState:
     """The hard state. If its two copies differ, the newer one counts. Raises `HardStateLost` if no copy is readable."""
     found, wrong = hard_copies(txn)
@@ -240,7 +246,7 @@ def read_hard(txn: ReadTxn) -> HardState:
         newest,
         commit=max(hard.commit for hard in found),
         mode=Mode.RECOVERING if recovering else min(hard.mode for hard in found),
-        recover_to=max(hard.recover_to for hard in found),
+        recover_to=ZERO if any(map(went_back, found)) else max(hard.recover_to for hard in found),
         highest=max(hard.highest for hard in found),
     )
 

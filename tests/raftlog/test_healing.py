@@ -104,6 +104,18 @@ def test_a_page_of_an_older_commit_that_came_back_takes_no_vote_back() -> None:
     assert "differ" in initial.repaired[0]
 
 
+def test_a_page_of_an_older_commit_does_not_end_the_wait_of_a_peer_that_went_back() -> None:
+    disk = Disk()
+    with disk.writing() as txn:
+        write_hard(txn, replace(HARD, recover_to=LogId(3, 5)))  # it has recovered from damage once
+    old = disk.log.tables["meta"].records[b"hard"]
+    with disk.writing() as txn:
+        write_hard(txn, replace(HARD, mode=Mode.RECOVERING))
+    disk.log.tables["meta"].records[b"hard"] = old
+    hard = disk.recover().hard
+    assert (hard.mode, hard.recover_to) == (Mode.RECOVERING, ZERO)
+
+
 def test_without_a_readable_hard_state_the_peer_does_not_start() -> None:
     disk = Disk()
     disk.log.corrupt("meta", b"hard")

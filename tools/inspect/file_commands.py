@@ -109,7 +109,9 @@ def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:
             f"{new}: {found['way']}; entries up to {found['last']} of {found['last_before']}, state {found['state']}"
         ]
         lines += [f"  {line}" for line in found["damage"] + found["dropped"]]
-        if found["recover_to"]:
+        if found["recover_to"] == [0, 0]:
+            lines.append("  the peer went back in time: it does not vote until its group has filled it")
+        elif found["recover_to"]:
             lines.append(f"  the peer does not vote until it has the entries up to {found['recover_to']} (term, index)")
         return "\n".join(lines)
 

@@ -16,7 +16,8 @@ directory:
 
 Term and vote are never made up. If they cannot be read, the peer cannot be repaired. `recover_to` is the last entry
 that was there. If its term cannot be read, it gets the term of the hard state. If the end of the log is unknown, it
-gets a later term than any that this peer has seen: the leader of such a term was elected without this peer's vote.
+gets a later term than any that this peer has seen: the leader of such a term was elected without this peer's vote. A peer
+that went back in time keeps [0, 0], and goes on waiting for its leader to name the position.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_journal,
     read_slot,
+    went_back,
     write_base,
     write_hard,
     write_journal,
@@ -289,7 +291,8 @@ def _plans(survey: Survey, halves: dict[str, Half], losses: list[str]) -> Iterat
     else:
         to = LogId(hard.term, index)
     to = max(to, hard.recover_to, applied[0] if applied else ZERO, base[0] if base else ZERO)
-    marked = replace(hard, mode=Mode.RECOVERING, recover_to=LogId(to.term, max(to.index, index)))
+    to = LogId(to.term, max(to.index, index))
+    marked = replace(hard, mode=Mode.RECOVERING, recover_to=ZERO if went_back(hard) else to)
     if not halves["state"].bad and applied is not None:
         fits = base is not None and (survey.at_applied or base[0] == applied[0])
         start = base if fits and base is not None else applied

@@ -58,6 +58,18 @@ def test_a_stale_intent_is_dropped_and_nothing_else(peer: Path, tmp_path: Path) 
     assert not findings([tmp_path / "new"])
 
 
+def test_a_peer_that_went_back_in_time_goes_on_waiting_for_its_release(peer: Path, tmp_path: Path) -> None:
+    log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
+    with log.write() as txn:
+        write_hard(txn, HardState(5, 2, 8, Mode.RECOVERING, highest=LogId(2, 10)))
+    log.close()
+    damage_record(peer, "log", "entries", (8).to_bytes(8, "big"))
+    audit = repair_peer(peer, tmp_path / "new", unsafe=True)
+    assert (audit["way"], audit["recover_to"]) == ("cut", [0, 0])
+    state = RaftCore(0, RaftConfig(), started(tmp_path / "new"), Random(0), 0.0).state
+    assert state.went_back and state.highest == LogId(2, 10)
+
+
 def test_a_bad_entry_needs_unsafe_and_then_marks_the_peer(peer: Path, tmp_path: Path) -> None:
     damage_record(peer, "log", "entries", (8).to_bytes(8, "big"))
     before = files(peer)
