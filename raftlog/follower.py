@@ -143,6 +143,8 @@ def on_snapshot_chunk(state: CoreState, sender: PeerId, message: SnapshotChunk, 
     """The node collects the chunks. The core learns that the leader is alive, and that the snapshot's last entry is
     committed. If our log has that entry, the node then sees that it needs no snapshot."""
     hear(state, sender, now)
+    if state.forked:  # it may be the last peer that has some acknowledged writes
+        return
     at = message.snapshot[1]
     if state.installing is None and at.index > state.commit and state.log.term_at(at.index) == at.term:
         state.raise_commit(at.index)

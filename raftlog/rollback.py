@@ -41,7 +41,8 @@ It leaves the term, removes the entries that it does not know to be committed, a
 
 **What is not promised.** Until there is proof, the peer votes and counts. Only the leader that got the acknowledgement
 has it, and only in its term. So a leader may be elected that lacks committed entries, or two in one term. A peer that
-notices this keeps what it has committed, and says so (`CoreState.forked`).
+notices this says so (`CoreState.forked`). It keeps what it has committed, and takes no snapshot, until its next start. A
+leader that went back may commit new entries with followers that lack the forgotten ones, or have compacted them.
 
 **The messages** are of level 1 (`shardkv.raftlog.levels`). They are shapes that nothing else uses:
 
@@ -63,6 +64,9 @@ from shardkv.raftlog.types import ZERO, Entry, LogId, Mode, PeerId
 
 WENT_BACK = "went back in time"
 """The name of the line in the journal, and of the mark."""
+
+FORKED = "forked"
+"""The name of the line in the journal of a peer that has seen its group contradict its own history."""
 
 
 # --- the peer that went back -----------------------------------------------------------------------------------------
@@ -201,5 +205,6 @@ def on_second_leader(state: CoreState, other: PeerId, now: float) -> None:
 
 def _fork(state: CoreState, text: str) -> None:
     if not state.forked:
-        state.note("forked")
+        state.note(FORKED)
+        state.durability.hard_changed()  # the journal is written with a save, and this peer may take no more entries
     state.forked = text

@@ -101,6 +101,9 @@ async def answer_upgrade(level: Level, request: Request) -> None:
         request.reply([int(Code.OK)])
 
 
+WRITES_LOST = "writes may be lost"
+"""How the health of a peer begins that has seen its group contradict its own history."""
+
 WAS_OLD = "went back in time: it lacked entries that it had acknowledged"
 """The line in `repaired` of a peer that has found this out since its start (`shardkv.raftlog.rollback`)."""
 
@@ -109,7 +112,7 @@ def health(node: Node, shortage: str = "") -> str:
     """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
     state, comparison = node.core.state, node.comparison
     if state.forked:
-        return f"writes may be lost: {state.forked}. Did a peer vote from an old copy?"
+        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy?"
     if state.went_back:
         return "went back in time: it may vote again when a majority of the others has filled it"
     if state.needs_snapshot:

@@ -8,16 +8,16 @@ from dataclasses import dataclass, replace
 import pytest
 import trio
 
-from shardkv.admin import health
+from shardkv.admin import WRITES_LOST, health
 from shardkv.client import Client
 from shardkv.kv_machine import KvMachine
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.node import NodeLimits
-from shardkv.raftlog.rollback import WENT_BACK
+from shardkv.raftlog.rollback import FORKED, WENT_BACK
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.storage import CorruptLog
+from shardkv.raftlog.storage import CorruptLog, read_journal
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, Mode
-from shardkv.store.memory_engine import MemoryDisk
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
@@ -178,6 +178,33 @@ def test_an_old_log_beside_the_present_state_is_refused() -> None:
             scene.put_back(log=copy["log"])
 
     run(body, limits=SMALL)
+
+
+def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapshot() -> None:
+    async def body(scene: Scene) -> None:
+        assert scene.world._watch is not None
+        scene.world._watch.invariants = False
+        group, copy = scene.group, scene.copy()
+        group.crash(scene.other)
+        await scene.kv.put("lost", b"1")
+        await trio.sleep(0.5)
+        group.crash(scene.leader)
+        scene.put_back(**copy)
+        group.start(scene.other)
+        await group.wait_leader()
+        group.start(scene.leader)
+        node = group.peers[scene.leader].node
+        await scene.until(lambda: health(node).startswith(WRITES_LOST))
+        kept = node.core.state.log.last
+        await trio.sleep(0.1)
+        with MemoryEngine(disk(scene.world, scene.leader, "log").copy()).read() as txn:
+            assert FORKED in [record.name for record in read_journal(txn)]
+        await put_some(scene.kv, 30)
+        await trio.sleep(1.0)
+        assert any("snapshot wanted" in peer.node.core.state.marks for peer in group.peers.values())
+        assert node.core.state.log.last == kept
+
+    run(body, limits=replace(SMALL, behind_bytes=0))
 
 
 def test_a_peer_that_went_back_unannounced_fails_the_checks() -> None:

@@ -12,6 +12,7 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
+from shardkv.admin import WRITES_LOST
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.cluster import _lines
@@ -326,6 +327,14 @@ def test_a_status_fits_80_columns_and_says_what_is_wrong() -> None:
     assert any("short of space" in line for line in lines)
     assert lines[-1] == "group 1: 2 of 3 peers answer, server-1-0 leads"
     assert list(_lines(rows[1:], group_leaders(rows[1:])))[-1] == "group 1: CANNOT SERVE, 1 of 2 peers answer"
+
+
+@pytest.mark.parametrize(("health", "code"), [("ok", 0), ("recovering to 3:17", 0), (f"{WRITES_LOST}: two leaders", 1)])
+def test_a_status_fails_if_writes_may_be_lost(monkeypatch: pytest.MonkeyPatch, health: str, code: int) -> None:
+    rows = [row(0, 0, "leader"), row(0, 1, "follower"), row(0, 2, "follower") | {"health": health}]
+    monkeypatch.setattr("shardkv.tools.cli.cluster._do", lambda folder, work: rows)
+    result = call("status")
+    assert result.exit_code == code and "3 of 3 peers answer" in result.output
 
 
 def test_a_status_says_the_level_and_what_is_left_of_an_upgrade() -> None:

@@ -7,7 +7,7 @@ import json
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
 
@@ -15,12 +15,14 @@ import trio
 
 from shardkv.errors import Refused
 from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.rollback import FORKED
 from shardkv.tools import peer_calls
 from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
 from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.inspect import reader
+from shardkv.tools.inspect.timeline import read_trace
 from shardkv.tools.processes import child_environment
 from shardkv.tools.proxy import Proxy, behind_proxy
 from shardkv.tools.settings import Manifest, share_token, split_name
@@ -251,6 +253,7 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
         for place, findings in reader.findings(directories).items()
         for finding in findings
     ]
+    wrong += [f"{place.name} saw its group contradict its own history" for place in directories if saw_fork(place)]
     entries = 0
     for gid in manifest.groups:
         members = [str(cluster.folder / name) for name in manifest.names(gid)]
@@ -262,6 +265,13 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
         f"{len(directories)} directories verified, {entries} log entries of {len(manifest.groups)} groups compared",
         wrong,
     )
+
+
+def saw_fork(directory: Path) -> bool:
+    """Whether the peer's journal says so. A peer does not end because of it, and a later snapshot hides it from the logs."""
+    with suppress(reader.Unreadable):  # `inspect verify` reports that
+        return any(row["name"] == FORKED for row in read_trace(directory).journal)
+    return False
 
 
 def _compared(gid: int, members: list[str]) -> tuple[int, list[str]]:

@@ -208,8 +208,8 @@ def down(folder: Path, as_json: bool) -> None:
 def status(connect: str | None, folder: Path, as_json: bool) -> None:
     """Show the state and version of every peer, who leads each group, and the cluster's level.
 
-    Exit code 1 if a group cannot serve, or if a peer is dead, silent, or too old for its group. It warns 30 days before a
-    certificate expires.
+    Exit code 1 if a group cannot serve, or if a peer is dead, silent, too old for its group, or says that writes may be
+    lost. It warns 30 days before a certificate expires.
 
     \b
     Example: shardkv status
@@ -228,9 +228,14 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     leaders = group_leaders(rows)
     for line in map(json.dumps, rows) if as_json else _lines(rows, leaders):
         click.echo(line)
-    sys.exit(
-        int(None in leaders.values() or any(row["state"] in ("dead", "silent") or _too_old(row, rows) for row in rows))
-    )
+    sys.exit(int(None in leaders.values() or any(_has_failed(row, rows) for row in rows)))
+
+
+def _has_failed(row: dict[str, Any], rows: list[dict[str, Any]]) -> bool:
+    """Whether this peer makes the exit code 1."""
+    from shardkv.admin import WRITES_LOST
+
+    return row["state"] in ("dead", "silent") or _too_old(row, rows) or row.get("health", "").startswith(WRITES_LOST)
 
 
 def _too_old(row: dict[str, Any], rows: list[dict[str, Any]]) -> bool:

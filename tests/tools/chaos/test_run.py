@@ -11,8 +11,11 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from shardkv.raftlog.rollback import FORKED
+from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
-from shardkv.tools.chaos.cluster import own
+from shardkv.tools.chaos.cluster import own, saw_fork
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import ForgetfulDisk
@@ -21,6 +24,7 @@ from shardkv.tools.checker.history import read_history
 from shardkv.tools.cli.chaos import chaos
 from shardkv.tools.cluster import Layout
 from shardkv.tools.inspect import reader
+from tests.tools.inspect.small_peer import make_peer
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=1, shards=2)
 
@@ -163,6 +167,16 @@ def test_a_disk_that_had_to_be_repaired_is_a_violation(tmp_path: Path) -> None:
     outcome = played(tmp_path, watch=watch, faults="kill-all", cycles=2)
     assert outcome.verdict == VIOLATION
     assert all("server-1-0 had to repair its disk" in line for line in outcome.findings) and outcome.findings
+
+
+def test_a_fork_is_found_in_the_journal_of_a_peer_that_has_started_again(tmp_path: Path) -> None:
+    peer = make_peer(tmp_path / "peer")
+    assert not saw_fork(peer)
+    log = LmdbEngine.open(peer / "log", LOG_TABLES, None)
+    with log.write() as txn:
+        write_journal(txn, [JournalRecord(2, 1, FORKED, 5, None), JournalRecord(3, 2, "start", 5, None)])
+    log.close()
+    assert saw_fork(peer)
 
 
 class Surprised(KvWorkload):
