@@ -2,7 +2,7 @@
 
 Some damage loses nothing, and is repaired at once:
 
-    whole         unused pages are damaged, or the installation of a snapshot was interrupted
+    whole         unused pages or the stored time are damaged, or the installation of a snapshot was interrupted
     drop-state    the state is damaged and the log is not: the new state is empty. The peer fills it from its log, or with a
                   snapshot if the beginning of the log is compacted
 
@@ -34,6 +34,7 @@ from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 from shardkv.raftlog.codec import CodecError, dumps, loads, unpack_entry
+from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.storage import (
     EMPTY,
     JournalRecord,
@@ -41,12 +42,14 @@ from shardkv.raftlog.storage import (
     read_applied,
     read_base,
     read_boot,
+    read_clock,
     read_hard,
     read_intent,
     read_journal,
     read_slot,
     went_back,
     write_base,
+    write_clock,
     write_hard,
     write_journal,
 )
@@ -96,6 +99,7 @@ class Survey:
     last_id: LogId | None = None
     good: LogId = ZERO
     at_applied: bool = False
+    clock: StoredTime | None = None
 
 
 @dataclass
@@ -214,6 +218,7 @@ def _survey(directory: Path, halves: dict[str, Half]) -> Survey:
         applied = _or_none(lambda: read_applied(meta)[:2])
         slot = _or_none(lambda: read_slot(meta))
         found = Survey(hard, _or_none(lambda: read_boot(txn)) or 0, base, applied, _or_none(lambda: read_intent(txn)))
+        found.clock = _or_none(lambda: read_clock(txn, found.boot))
         if found.intent is not None and applied is not None and found.intent[0] == applied[0]:
             base = found.base = found.intent  # the next start of the peer would do the same
     for half in halves.values():
@@ -238,6 +243,8 @@ def _walk(half: Half, table: str, found: Survey) -> None:
         for key, payload in half.engine.salvage(table):
             if is_log:
                 problem = _entry(found, key, payload)
+            elif (half.kind, table, key) == ("log", "meta", b"clock"):
+                continue  # it promises nothing, and the leader tells the time again
             else:
                 problem = "its checksum is wrong" if payload is None else ""
             if problem:
@@ -365,6 +372,7 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -
     write_base(txn, *plan.base)
     boot = survey.boot or max((record.boot for record in read_journal(txn)), default=0)
     txn.put("meta", b"boot", dumps(boot))
+    write_clock(txn, survey.clock, boot)
     write_journal(txn, [JournalRecord(summary["time_ms"], boot, f"repaired: {plan.way}", plan.hard.term, None)])
 
 

@@ -4,6 +4,7 @@ given what it lost before it votes."""
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -11,9 +12,19 @@ import pytest
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.messages import AppendEntries, Envelope, RequestVote, VoteReply
 from shardkv.raftlog.recovery import recover
-from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, read_journal, write_hard, write_intent
+from shardkv.raftlog.storage import (
+    HARD_COPY,
+    LOG_TABLES,
+    read_boot,
+    read_clock,
+    read_journal,
+    write_clock,
+    write_hard,
+    write_intent,
+)
 from shardkv.raftlog.types import HardState, InitialState, LogId, Mode
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -68,6 +79,21 @@ def test_a_peer_that_went_back_in_time_goes_on_waiting_for_its_release(peer: Pat
     assert (audit["way"], audit["recover_to"]) == ("cut", [0, 0])
     state = RaftCore(0, RaftConfig(), started(tmp_path / "new"), Random(0), 0.0).state
     assert state.went_back and state.highest == LogId(2, 10)
+
+
+@pytest.mark.parametrize(
+    ("damage", "way", "kept"),
+    [(("state", "meta", b"applied"), "drop-state", (5, 7)), (("log", "meta", b"clock"), "whole", None)],
+)
+def test_the_stored_time_is_kept_and_is_no_loss_if_it_is_damaged(peer: Path, tmp_path: Path, damage, way, kept) -> None:
+    with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
+        write_clock(txn, StoredTime(5, 7), read_boot(txn))
+    damage_record(peer, *damage)
+    audit = repair_peer(peer, tmp_path / "new", unsafe=False)
+    assert (audit["way"], audit["mode"]) == (way, "voter")
+    boot = started(tmp_path / "new").boot
+    with closing(LmdbEngine.open(tmp_path / "new" / "log", LOG_TABLES, None)) as log, log.read() as txn:
+        assert read_clock(txn, boot) == kept
 
 
 def test_a_bad_entry_needs_unsafe_and_then_marks_the_peer(peer: Path, tmp_path: Path) -> None:
