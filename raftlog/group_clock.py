@@ -34,6 +34,12 @@ SLOWEST, LATE_MS = 0.5, 100
 """No leader's time runs slower than this share of a follower's clock. A heartbeat that is `LATE_MS` behind even that has
 waited somewhere, for example in a socket during a suspend."""
 
+JUMP_MS = 1000
+"""No adjustment moves the time so far against the wall clock at once. One of the two was set."""
+
+SETTLED_S = 10.0
+"""An adjustment is over if the time has hardly moved against the wall clock for so long."""
+
 
 class StoredTime(NamedTuple):
     """The group's time and a peer's wall time at the same moment, in ms."""
@@ -58,9 +64,9 @@ ALWAYS = Slack(-1, -1)
 WITH_A_COMMIT = Slack(20, 1000)
 """For a commit that happens anyway."""
 ALONE = Slack(200, float("inf"))
-"""For a commit of its own ..."""
+"""For a commit of its own. An adjustment can take days, so this one also waits for its end."""
 ALONE_IF_AWAITED = Slack(200, 10_000)
-"""... and for one while the state machine waits for a time."""
+"""For a commit of its own while the state machine waits for a time."""
 
 
 class VoterTime(NamedTuple):
@@ -90,6 +96,8 @@ class GroupClock:
         self._heard = (0, 0)
         """The term and the time of the last heartbeat."""
         self._from_a_leader = False
+        self._gap = (self.guess_ms() - wall_ms(), float("-inf"))
+        """How far the time is ahead of the wall clock, roughly, and since when."""
 
     def follow(self, time_ms: int, term: int = 0) -> None:
         """A follower hears the time from its leader. A late message changes nothing."""
@@ -137,10 +145,19 @@ class GroupClock:
         known_ms, at = self._known
         return at + (time_ms - known_ms) / 1000 / (1 + DRIFT)
 
+    def has_jumped(self) -> bool:
+        """Whether the time or the wall clock was set since the last `to_store`."""
+        return abs(self.guess_ms() - self._wall_ms() - self._gap[0]) > JUMP_MS
+
     def to_store(self, slack: Slack) -> StoredTime | None:
         """What the caller must store now. None if what is stored is good enough, or if the time is not known."""
         time_ms, wall_ms, stored = self.followed_ms(), self._wall_ms(), self._stored
-        if not time_ms or (stored is None and slack == ALONE):  # nothing depends on it yet
+        if not time_ms:
+            return None
+        moved_ms = abs(time_ms - wall_ms - self._gap[0])
+        if moved_ms > ALONE.moved_ms:
+            self._gap = (time_ms - wall_ms, self._clock())
+        if slack == ALONE and (stored is None or (moved_ms <= JUMP_MS and self._clock() < self._gap[1] + SETTLED_S)):
             return None
         if stored is not None:
             age_ms = time_ms - stored.time_ms

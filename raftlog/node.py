@@ -367,8 +367,11 @@ class Node:
         if now >= self._time_look_at and self.log.busy_since is None:
             self._time_look_at = now + TIME_LOOK_S
             usable = not (state.needs_snapshot or state.no_space) and state.installing is None
-            awaited = usable and self.rsm.machine.alarm(self.rsm.overlay) is not None
-            self.store_time(ALONE_IF_AWAITED if awaited else ALONE)
+            alarm = self.rsm.machine.alarm(self.rsm.overlay) if usable else None
+            if alarm is not None and self.is_leader() and self._group_clock.has_jumped():
+                # Peers that are down will take this correction for downtime. With an entry, they are behind.
+                self.submit(plain(alarm.command), lambda _: None)
+            self.store_time(ALONE if alarm is None else ALONE_IF_AWAITED)
 
     def _follow_alarm(self) -> None:
         """Propose the command that the state machine waits for, if its time has come."""

@@ -112,7 +112,11 @@ def test_the_time_is_stored_again_only_for_a_reason() -> None:
     assert clock.to_store(ALONE) is None
     assert clock.to_store(ALONE_IF_AWAITED) == (61_000, DAY_MS + 60_000)
     host.wall_ms -= 500
-    assert clock.to_store(ALONE) == (61_000, DAY_MS + 59_500)
+    assert clock.to_store(ALONE) is None, "it may be the beginning of an adjustment"
+    host.go_on(10)
+    assert clock.to_store(ALONE) == (71_000, DAY_MS + 69_500)
+    host.wall_ms -= 1500
+    assert clock.to_store(ALONE) == (71_000, DAY_MS + 68_000)
 
 
 def test_a_leader_that_has_just_started_asks_its_voters() -> None:

@@ -117,6 +117,23 @@ def test_peers_that_were_away_while_the_time_ran_slower_do_not_outvote_the_leade
     simulate(body)
 
 
+def test_a_correction_that_two_of_five_peers_have_missed_is_no_downtime_though_nobody_writes() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world, replicas=5)
+        kv, group = cluster.client(), cluster.group(1)
+        await kv.put("k", b"v", ttl=100)
+        leader = await group.wait_leader()
+        away = sorted(group.names.keys() - {leader})[:2]
+        await trio.sleep(1)
+        group.crash(*away)
+        set_clocks(world, group, HOUR_S)
+        await trio.sleep(3)
+        await restart(group, 1, leader, *away)
+        assert await kv.ttl("k") == pytest.approx(94, abs=1.5)
+
+    simulate(body)
+
+
 @pytest.mark.parametrize("another_controller", [False, True])
 def test_the_time_of_a_move_counts_whatever_the_time_of_the_target_is(another_controller: bool) -> None:
     async def body(world: SimWorld) -> None:
@@ -151,6 +168,25 @@ def test_an_idle_group_without_keys_that_expire_commits_nothing() -> None:
         before = [peer.log.commits for peer in peers]
         await trio.sleep(30)
         assert [peer.log.commits for peer in peers] == before
+
+    simulate(body)
+
+
+@pytest.mark.parametrize("step_s", [4, -4])
+def test_without_keys_that_expire_a_correction_is_stored_at_once_and_when_it_is_made_up(step_s: float) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world)
+        group = cluster.group(1)
+        await cluster.client().put("k", b"v")
+        await trio.sleep(3)
+        before = [peer.log.commits for peer in group.peers.values()]
+        set_clocks(world, group, step_s)
+        await trio.sleep(60)
+        for peer, commits in zip(group.peers.values(), before, strict=True):
+            assert peer.log.commits == commits + 2
+            with peer.log.engine.read() as log:
+                stored = read_clock(log, peer.node.core.state.boot)
+            assert stored.at(peer.node.wall_ms()) == pytest.approx(peer.node.time_ms(), abs=200)
 
     simulate(body)
 
@@ -252,6 +288,19 @@ def test_the_first_reads_after_a_restart_wait_for_one_expiry_together() -> None:
             group.start()
         assert found == [None] * 20
         assert group.peers[await group.wait_leader()].node.status().last.index <= last + 4
+
+    simulate(body)
+
+
+def test_a_due_key_is_read_as_missing_while_space_is_short() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world, shards=1)
+        kv, group = cluster.client(), cluster.group(1)
+        await kv.put("k", b"v", ttl=0.5)
+        for peer in group.peers.values():
+            peer.node._alarm_proposed = peer.node.no_space = True
+        await trio.sleep(1)
+        assert await kv.get("k", default=None, deadline_s=1) is None
 
     simulate(body)
 
