@@ -217,7 +217,7 @@ def test_5_3_entries_with_gaps_or_falling_terms_are_no_append() -> None:
 def test_5_4_1_no_vote_for_a_log_that_is_less_up_to_date(last: LogId, granted: bool) -> None:
     played = script("cluster 3 log 1 1 1")
     (reply,) = send(played, 1, 0, RequestVote(7, last))
-    assert reply == VoteReply(7, granted)
+    assert reply == VoteReply(7, granted, behind=last > LogId(1, 4))
 
 
 def test_5_4_2_entries_of_older_terms_are_not_committed_by_counting() -> None:

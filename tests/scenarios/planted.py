@@ -64,14 +64,14 @@ OWN = (
             Edit("shardkv.versioned", "from struct import Struct\n", "from struct import Struct\nimport trio\n"),
             Edit(
                 "shardkv.versioned",
-                "def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int) -> list[Any]:\n",
+                "def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> list[Any]:\n",
                 "CACHE = {}\n\n\n"
-                "def get(txn, scope, key, time_ms):\n"
+                "def get(txn, scope, key, time_ms, now_ms=0):\n"
                 "    now, held = trio.current_time(), CACHE.get(scope + key)\n"
                 "    if held is None or not 0 <= now - held[0] < 0.05:\n"
-                "        held = CACHE[scope + key] = (now, _get(txn, scope, key, time_ms))\n"
+                "        held = CACHE[scope + key] = (now, _get(txn, scope, key, time_ms, now_ms))\n"
                 "    return list(held[1])\n\n\n"
-                "def _get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int) -> list[Any]:\n",
+                "def _get(txn, scope, key, time_ms, now_ms):\n",
             ),
         ),
     ),

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import trio
 
-from shardkv.protocol import Code
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.base import Request
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
 
@@ -42,6 +42,8 @@ async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_it
             puts: dict[bytes, tuple[int, object]] = {}  # by command, because a put is sent again if its reply is late
 
             def answer(request: Request) -> list[int]:
+                if request.method == Method.TICK:
+                    return [Code.OK, 0]
                 session, *_, command = request.args
                 puts.setdefault(command, (session, getattr(request, "_client")))  # noqa: B009  # only TCP has it
                 return [Code.OK, 1, 0]

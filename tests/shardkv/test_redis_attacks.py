@@ -108,10 +108,10 @@ def test_quotes_are_as_in_a_shell(line: str) -> None:
 class LongKeys:
     """Stands for a client that never has to wait."""
 
-    async def shards(self) -> int:
+    async def _shards(self) -> int:
         return 1
 
-    async def page(self, *_: Any) -> tuple[list[Row], None]:
+    async def _page(self, *_: Any) -> tuple[list[Row], None]:
         return [Row(b"a" * 400, b"", 1)] * 50, None
 
 

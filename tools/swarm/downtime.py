@@ -74,7 +74,7 @@ class Downtime:
         most_s = LONG_S - (asked - long_ended) / self._speed + self._slack_s
         if not least_s <= left_s <= most_s:
             raise TimeBroken(f"{what}: a key has {left_s:.1f} s left, not {least_s:.1f} to {most_s:.1f} s")
-        self._nemesis.mark(what)
+        self._nemesis.happened(what)
 
     async def _put(self, key: bytes, ttl_s: float) -> tuple[float, float]:
         """Write a key that expires. Returns two times between which that happened."""

@@ -117,6 +117,11 @@ class Nemesis:
         """Count an event."""
         self.marks[name] = self.marks.get(name, 0) + 1
 
+    def happened(self, name: str) -> None:
+        """Count an event that was not drawn as a fault, and show it among them in the run's story."""
+        self.world._trace.add("fault", self.world.now(), name, "0.000")
+        self.mark(name)
+
     @contextmanager
     def suffers(self, kind: str, peers: Iterable[tuple[str, str]]) -> Iterator[None]:
         """While the block runs, these peers have this trouble. `peers` are pairs of a name and a text."""

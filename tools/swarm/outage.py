@@ -70,7 +70,7 @@ class Outage:
             AGED: self._aged,
         }
         if await phases[what]():
-            self._nemesis.mark(what)
+            self._nemesis.happened(what)
 
     async def _one_controller(self) -> bool:
         """It is the leader, because any other one would name the leader."""

@@ -331,7 +331,7 @@ class Run:
 
         async def drill() -> None:
             if await drills[name](scene):
-                self.nemesis.mark(name)
+                self.nemesis.happened(name)
 
         await self._in_time(name, drill)
 
@@ -442,7 +442,7 @@ class Run:
         found = chosen(self.nemesis.groups(), self.nemesis.lost | self.nemesis.damaged, rng)
         if found is not None:
             await Returning(self.world, *found, small_disk=self.shape.small_disk).run()
-            self.nemesis.mark("a peer returned under load")
+            self.nemesis.happened("a peer returned under load")
 
     async def _served(self, controller: Controller) -> None:
         """Until each client has read and written each key. After a cancelled change the source of a shard may not know yet

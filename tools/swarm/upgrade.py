@@ -33,7 +33,7 @@ class Upgrade:
             await trio.sleep(rng.uniform(0, within_s / 2))
             with suppress(KvError):
                 await upgrade(client, LEVEL, rng.choice((0.05, 1.0, 20.0)))
-                self._nemesis.mark("an upgrade during the faults")
+                self._nemesis.happened("an upgrade during the faults")
                 return
             if not persistent:
                 return

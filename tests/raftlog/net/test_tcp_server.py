@@ -723,7 +723,7 @@ async def test_lower_limits_of_frames_are_told_to_clients_and_do_not_hold_for_pe
                     calls.start_soon(echo, size)
                 calls.start_soon(too_long)
             with pytest.raises(Refused, match="frame_bytes_max"):
-                await make_group_client(rpc, [address], Random(1), gid=GID).put("key", bytes(20_000))
+                await make_group_client(rpc, [address], Random(1), gid=GID, sessions=False).put("key", bytes(20_000))
             assert await rpc.with_secret(OPERATOR.secret).call(address, 1, [bytes(99_000)], gid=GID, timeout_s=LIMIT_S)
             assert len(requests.taken) == 71 and not troubles
 
