@@ -391,14 +391,14 @@ class Drive:
 
     # --- load --------------------------------------------------------------------------------------------------------
 
-    async def puts(self, count: int, *, kind: str = "key", deadline_s: float = 10.0) -> None:
+    async def puts(self, count: int, *, kind: str = "key", deadline_s: float = 10.0, sessions: bool = True) -> None:
         """`count` writes of each client, each to keys of its own, whose values count up."""
         async with trio.open_nursery() as nursery:
             for client in range(CLIENTS):
-                nursery.start_soon(self._client, client, count, kind, deadline_s)
+                nursery.start_soon(self._client, client, count, kind, deadline_s, sessions)
 
-    async def _client(self, client: int, count: int, kind: str, deadline_s: float) -> None:
-        kv = make_group_client(self.rpc, self.addresses, rng=Random(self.rng.random()), gid=GID)
+    async def _client(self, client: int, count: int, kind: str, deadline_s: float, sessions: bool) -> None:
+        kv = make_group_client(self.rpc, self.addresses, rng=Random(self.rng.random()), gid=GID, sessions=sessions)
         for at in range(count):
             key = f"{kind}-{client}-{at % KEYS}"
             number = self.numbers[key] = self.numbers.get(key, 0) + 1
@@ -429,7 +429,7 @@ class Drive:
             await self.lead_by(RECORDED)
             for peer in others:
                 peer.end()
-            await self.puts(1, deadline_s=0.25)
+            await self.puts(1, deadline_s=0.25, sessions=False)  # a new session would first need a read
             status = await peer_status(self.rpc, self.addresses[RECORDED], 5.0)
             alone = status is not None and status["last"][1] > status["commit"]
             if alone:
