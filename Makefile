@@ -26,6 +26,11 @@ SYSTEM_TESTS ?= system
 # Of `make simulate`: how many fixed seeds, and for how many minutes new ones (0: none).
 SEEDS ?= 40
 MINUTES ?= 1
+# Whether it hunts three planted bugs (empty: no).
+BUGS ?= yes
+
+# Of `make scenarios`: only those whose title has this.
+SCENARIOS ?=
 
 # The folders with modules that `make fast` compiles.
 COMPILED := store raftlog shardkv
@@ -91,11 +96,11 @@ smoke: setup ## Start a real cluster, use it, stop it, and verify what it left o
 
 simulate: setup ## Play a fixed set of seeds, hunt three planted bugs, and play new seeds for a minute
 	$(SHARDKV) simulate --seeds $(SEEDS)
-	$(PY) -m tests.mutants --few
+	$(if $(BUGS),$(PY) -m tests.mutants --few)
 	$(if $(filter-out 0,$(MINUTES)),$(SHARDKV) simulate --minutes $(MINUTES))
 
 scenarios: setup ## Play the labs' tests by name, all of them in all variants
-	$(PY) -m tests.scenarios
+	$(PY) -m tests.scenarios --match "$(SCENARIOS)"
 
 mutants: setup ## Plant every known bug in turn, and renew the table of which seeds find it (half an hour)
 	$(PY) -m tests.mutants --table

@@ -49,6 +49,7 @@ def test_a_start_repairs_or_refuses_records_with_values_of_wrong_types() -> None
 
 
 @pytest.mark.system
+@pytest.mark.long
 @pytest.mark.parametrize("name", TARGETS)
 def test_ten_seconds_of_fuzzing_find_nothing(name: str) -> None:
     pytest.importorskip("atheris", reason="the package atheris is not installed: make test-system does it")

@@ -74,6 +74,7 @@ def fast(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.system
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_compiled_copy_behaves_as_its_source(fast: Path) -> None:
     """It passes tests, gives the same answers to wrong input, has the same state hash, and runs a cluster."""
