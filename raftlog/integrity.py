@@ -95,7 +95,8 @@ class Comparison:
 
 
 class NodeComparison(Comparison):
-    """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off."""
+    """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off.
+    A peer that has seen a fork keeps its state: it may be the last one with some acknowledged writes."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(node.core.state.me)
@@ -112,7 +113,7 @@ class NodeComparison(Comparison):
     def compare(self, peer: PeerId, at: LogId, state_hash: bytes) -> None:
         """Compare a hash with the others."""
         self.hear(peer, at, state_hash, self._node.core.state.membership)
-        if self.heal and self.me in self.diverged:
+        if self.heal and self.me in self.diverged and not self._node.core.state.forked:
             self._node.fatal(StateDiffers(self.diverged[self.me]))
 
 

@@ -94,7 +94,7 @@ class AppliedAt(_PositionAndTime):
 
 
 class Alarm(NamedTuple):
-    """A command that a state machine needs at a certain time of the group. It may also come earlier."""
+    """A command that a state machine needs at a certain time of the group."""
 
     time_ms: int
     command: bytes

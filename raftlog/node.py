@@ -368,7 +368,8 @@ class Node:
             self._time_look_at = now + TIME_LOOK_S
             usable = not (state.needs_snapshot or state.no_space) and state.installing is None
             alarm = self.rsm.machine.alarm(self.rsm.overlay) if usable else None
-            if alarm is not None and self.is_leader() and self._group_clock.has_jumped():
+            may_be_early = getattr(self.rsm.machine, "_alarm_checks_time", False)
+            if alarm is not None and may_be_early and self.is_leader() and self._group_clock.has_jumped():
                 # Peers that are down will take this correction for downtime. With an entry, they are behind.
                 self.submit(plain(alarm.command), lambda _: None)
             self.store_time(ALONE if alarm is None else ALONE_IF_AWAITED)

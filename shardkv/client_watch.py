@@ -180,6 +180,8 @@ class Watch:
                 if self._failure is not None:
                     failure, self._failure = self._failure, None
                     raise failure
+                if self._client._router.is_closed:  # it starts no more steps
+                    raise RuntimeError("this client is closed")
                 if not self._shards:
                     await self._begin()
                 elif self._scan is not None:

@@ -120,6 +120,8 @@ class VersionedMachine:
     """A `StateMachine` for rows in shards. The subclasses say which shards there are, and how they move."""
 
     settles_late: bool = True
+    _alarm_checks_time = True
+    """The command of `alarm` does nothing before its time, so a leader may propose it earlier."""
 
     def __init__(self) -> None:
         self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)

@@ -87,13 +87,13 @@ def stored_level(folder: Path, manifest: Manifest) -> int:
     """The level that the files in this folder prove for all groups of a cluster. Raises `StoreError` and
     `SettingsError`."""
     return min(
-        max(_level_of_peer(folder, name) for name in manifest.names(gid))
+        max(_level_of_peer(folder, manifest.cluster, name) for name in manifest.names(gid))
         for gid, group in manifest.groups.items()
         if group.active
     )
 
 
-def _level_of_peer(folder: Path, name: str) -> int:
+def _level_of_peer(folder: Path, cluster: bytes, name: str) -> int:
     from shardkv.raftlog.storage import level_of
     from shardkv.tools.inspect.directory import open_peer
 
@@ -106,6 +106,8 @@ def _level_of_peer(folder: Path, name: str) -> int:
     if not has_data(directory):
         return level
     with open_peer(directory) as peer, peer.view() as view:
+        if (peer.stamp.cluster, f"server-{peer.stamp.gid}-{peer.stamp.peer}") != (cluster, name):
+            return level  # the peers of several machines may use the same path
         if view.log is None:
             return level_of(peer.stamp.version)
         base, membership = read_base(view.log)

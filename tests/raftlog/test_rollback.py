@@ -203,6 +203,10 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
         await trio.sleep(1.0)
         assert any("snapshot wanted" in peer.node.core.state.marks for peer in group.peers.values())
         assert node.core.state.log.last == kept
+        for peer in group.peers:
+            node.comparison.compare(peer, kept, b"ours" if peer == scene.leader else b"theirs")
+        await trio.sleep(1.0)
+        assert scene.leader in node.comparison.diverged and group.peers[scene.leader].node is node
 
     run(body, limits=replace(SMALL, behind_bytes=0))
 

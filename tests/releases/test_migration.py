@@ -108,6 +108,16 @@ def test_keys_and_configuration_are_migrated(cases, name):
     assert stored_level(cases / name, need_manifest(cases / name)) == LEVEL
 
 
+def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
+    folder = cases / "init"
+    call("upgrade", "--dir", folder)
+    for file in folder.glob("server-1-*.toml"):
+        edit(file, f'"{file.stem}"', '"server-0-0"')
+        edit(file, "level = 2", "level = 1")
+        assert read_settings(file).directory == folder / "server-0-0"
+    assert stored_level(folder, need_manifest(folder)) == 1
+
+
 @pytest.mark.parametrize("name", MOVES)
 def test_a_move_that_is_only_in_the_logs_is_migrated(cases, name):
     for state in (cases / name).glob("*/state"):

@@ -134,6 +134,22 @@ def test_a_correction_that_two_of_five_peers_have_missed_is_no_downtime_though_n
     simulate(body)
 
 
+def test_a_correction_does_not_ring_the_alarm_of_another_machine_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await one_group(world)
+        group = cluster.group(1)
+        await cluster.client().put("k", b"v", ttl=100)
+        await trio.sleep(1)
+        log = group.peers[await group.wait_leader()].node.core.state.log
+        before = log.last
+        set_clocks(world, group, HOUR_S)
+        await trio.sleep(3)
+        assert log.last == before
+
+    monkeypatch.delattr("shardkv.kv_machine.VersionedMachine._alarm_checks_time")
+    simulate(body)
+
+
 @pytest.mark.parametrize("another_controller", [False, True])
 def test_the_time_of_a_move_counts_whatever_the_time_of_the_target_is(another_controller: bool) -> None:
     async def body(world: SimWorld) -> None:

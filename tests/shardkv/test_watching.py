@@ -317,6 +317,7 @@ def test_a_watch_that_waits_ends_with_its_client(tmp_path: Path, monkeypatch: py
             watch = kv.watch("k")
             await anext(watch)
             nursery.start_soon(wait, watch)
+            nursery.start_soon(wait, watch)
             await waits.wait()
 
     monkeypatch.setattr(Watch, "_wait", unanswered)
