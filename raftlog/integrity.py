@@ -29,7 +29,7 @@ from shardkv.raftlog.group_clock import ALWAYS
 from shardkv.raftlog.messages import Envelope, StateHash
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
-from shardkv.store.engine import CorruptRecord, EngineFenced, WriteTxn
+from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.scrub import Scrubber
 from shardkv.store.stamp import KEY, Stamp, write_stamp
@@ -96,7 +96,8 @@ class Comparison:
 
 class NodeComparison(Comparison):
     """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off.
-    A peer that has seen a fork keeps its state: it may be the last one with some acknowledged writes."""
+    A peer that has seen a fork ends with another error, which keeps its state: it may be the last one with some
+    acknowledged writes."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(node.core.state.me)
@@ -113,8 +114,12 @@ class NodeComparison(Comparison):
     def compare(self, peer: PeerId, at: LogId, state_hash: bytes) -> None:
         """Compare a hash with the others."""
         self.hear(peer, at, state_hash, self._node.core.state.membership)
-        if self.heal and self.me in self.diverged and not self._node.core.state.forked:
-            self._node.fatal(StateDiffers(self.diverged[self.me]))
+        if self.heal and self.me in self.diverged:
+            differs, forked = StateDiffers(self.diverged[self.me]), self._node.core.state.forked
+            advice = "Copy its directory before it starts again"
+            self._node.fatal(
+                StoreError(f"writes may be lost: {forked}, and {differs}. {advice}") if forked else differs
+            )
 
 
 # --- the scrub -------------------------------------------------------------------------------------------------------

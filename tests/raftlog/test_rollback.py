@@ -17,6 +17,7 @@ from shardkv.raftlog.rollback import FORKED, WENT_BACK
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import CorruptLog, read_journal
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, Mode
+from shardkv.store.engine import StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import Watch
@@ -203,10 +204,12 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
         await trio.sleep(1.0)
         assert any("snapshot wanted" in peer.node.core.state.marks for peer in group.peers.values())
         assert node.core.state.log.last == kept
+        errors = []
+        node.fatal = errors.append
         for peer in group.peers:
             node.comparison.compare(peer, kept, b"ours" if peer == scene.leader else b"theirs")
-        await trio.sleep(1.0)
-        assert scene.leader in node.comparison.diverged and group.peers[scene.leader].node is node
+        assert [type(error) for error in errors] == [StoreError]  # a `CorruptRecord` would erase state/
+        assert str(errors[0]).startswith(WRITES_LOST)
 
     run(body, limits=replace(SMALL, behind_bytes=0))
 

@@ -19,6 +19,7 @@ from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_c
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shards import State
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.chaos.machine_peer import HostedMachine
 from shardkv.tools.folder_source import open_source
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
@@ -146,6 +147,7 @@ def test_a_correction_does_not_ring_the_alarm_of_another_machine_early(monkeypat
         await trio.sleep(3)
         assert log.last == before
 
+    assert not HostedMachine._alarm_checks_time
     monkeypatch.delattr("shardkv.kv_machine.VersionedMachine._alarm_checks_time")
     simulate(body)
 

@@ -31,6 +31,8 @@ Machine = Callable[[], StateMachine]
 class HostedMachine(VersionedMachine):
     """Puts somebody's state machine in the place of ours. It has commands, but no reads, versions or shards."""
 
+    _alarm_checks_time = False
+
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine = adapted(machine)
         self.tables = machine.tables
