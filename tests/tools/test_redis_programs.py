@@ -27,7 +27,7 @@ from shardkv.tools.processes import free_ports, port_is_free
 from tests.test_readme import ROOT, Shell, blocks, commands
 from tests.tools.installed import pip
 
-pytestmark = [pytest.mark.system, pytest.mark.process]
+pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.long]
 
 EXAMPLES = ROOT / "docs/examples/redis"
 PACKAGES = ("redis", "coredis", "trio", "django", "flask", "flask-session", "aiocache", "pytest", "pytest-asyncio")

@@ -214,6 +214,7 @@ def example(name: str, report: Path, *words: str) -> tuple[int, dict[str, Any]]:
 
 @pytest.mark.process
 @pytest.mark.system
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("etcd") is None, reason="etcd-server is not installed")
 def test_etcd_passes_and_is_caught_when_clients_read_without_consensus(tmp_path: Path) -> None:
     code, found = example(
@@ -229,6 +230,7 @@ def test_etcd_passes_and_is_caught_when_clients_read_without_consensus(tmp_path:
 
 @pytest.mark.process
 @pytest.mark.system
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 def test_redis_is_caught_losing_acknowledged_writes(tmp_path: Path) -> None:
     words = ["--cycles", "1", "--faults", "pause-leader", "--seed", "46"]  # which pauses the master for 1.5 seconds
