@@ -3,7 +3,7 @@
 The methods have the numbers 32 to 63. The controller that leads answers them.
 
     method   arguments                                 fields of the OK reply
-    QUERY    [num | null]                              see `shardkv.router`
+    QUERY    [num | null]                              see `shardkv.client.router`
     INIT     [request, [[gid, [address ...]] ...]]     [num]    the first configuration: these groups own all shards
     JOIN     [request, [[gid, [address ...]] ...]]     [num]
     LEAVE    [request, [gid ...]]                      [num]
@@ -15,7 +15,7 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
                                                                 `num` is 0 if it had not begun
     REQUEST  [request]                                 [state, num, why]    what became of it (`RequestState`)
     FORGET   [gid]                                     []       the group is gone forever: stop cleaning up there
-    TOKENS   []                                        [[[name, verifier, role, made ms] ...]]    `shardkv.tokens`
+    TOKENS   []                                        [[[name, verifier, role, made ms] ...]]    `shardkv.peer.tokens`
     GRANT    [name, verifier, role]                    []       accept a token; REFUSED if the name is taken
     WITHDRAW [name]                                    []       refuse a token from now on
     UPGRADE  [request, level]                          [num]    raise the level of the controllers, then of all groups
@@ -36,19 +36,19 @@ from enum import IntEnum, StrEnum
 from random import Random, SystemRandom
 from typing import Any, NamedTuple
 
+from shardkv.client.controller_caller import ControllerCaller
+from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.router import QUERY as QUERY_METHOD
+from shardkv.client.router import REPORT as REPORT_METHOD
+from shardkv.client.router import TOKENS as TOKENS_METHOD
+from shardkv.client.router import Routing, decode_routing
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
-from shardkv.controller_caller import ControllerCaller
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.group_caller import ATTEMPT_S
+from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard, decode_reply
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.router import QUERY as QUERY_METHOD
-from shardkv.router import REPORT as REPORT_METHOD
-from shardkv.router import TOKENS as TOKENS_METHOD
-from shardkv.router import Routing, decode_routing
-from shardkv.tokens import Grant, checked_grants
 
 REQUEST_BYTES = 16
 """The length of a request id."""

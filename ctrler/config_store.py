@@ -11,7 +11,7 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
                                                                      except for this list
     addresses/<gid>   [2, {peer name: address}, cluster id]          where the peers of a group listen. Ignored if the
                                                                      cluster id is another one: this is a restored copy
-    tokens            [2, [[name, verifier, role, made_ms] ...]]     the cluster's tokens for programs (`shardkv.tokens`)
+    tokens            [2, [[name, verifier, role, made_ms] ...]]     the cluster's tokens for programs (`shardkv.peer.tokens`)
 
 * The shards in `next` are those that their target groups may already serve. A shard is added before the first INSTALL
   is sent for it. `cancelled` is a `Cancel`. Both only grow, and no shard is added after the change was cancelled.
@@ -30,12 +30,13 @@ from typing import Any, NamedTuple, Protocol
 
 import trio
 
-from shardkv.client import Client
-from shardkv.client_session import result_of
+from shardkv.client.api import Client
+from shardkv.client.session import result_of
 from shardkv.config import MAX_GID, MAX_NUM, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.errors import Maybe, NoKey, Unavailable
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import (
     OK_FIELDS,
     Code,
@@ -57,7 +58,6 @@ from shardkv.raftlog.machine import (
     ReplicatedStateMachine,
     Unknown,
 )
-from shardkv.tokens import Grant, checked_grants
 
 # --- the records -----------------------------------------------------------------------------------------------------
 

@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 import trio
 
+from shardkv.client.router import Routing
 from shardkv.config import NOBODY, NSHARDS, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
@@ -74,11 +75,10 @@ from shardkv.ctrler.moves import (
 )
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.peer.tokens import TOKENS_MAX, Grant
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.raftlog.types import LEVEL
-from shardkv.router import Routing
 from shardkv.store.failpoints import remote_step
-from shardkv.tokens import TOKENS_MAX, Grant
 
 POST = remote_step("config.next", "the next configuration is posted")
 RECORD = remote_step("config.record", "a configuration goes into the history")

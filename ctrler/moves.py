@@ -34,11 +34,12 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 
+from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.errors import KvError, Unavailable
-from shardkv.group_caller import ATTEMPT_S
-from shardkv.kvsrv import clock_with_suspends
+from shardkv.machine.shards import State
+from shardkv.peer.kvsrv import clock_with_suspends
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
     OK_FIELDS,
@@ -62,7 +63,6 @@ from shardkv.protocol import (
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
-from shardkv.shards import State
 from shardkv.store.failpoints import remote_step
 
 T = TypeVar("T")
@@ -123,7 +123,7 @@ class UnexpectedReply(Exception):
 
 
 class ShardGroup(Protocol):
-    """A client of one group. `shardkv.group_caller.GroupCaller` is one."""
+    """A client of one group. `shardkv.client.group_caller.GroupCaller` is one."""
 
     gid: int
     addresses: tuple[str, ...]

@@ -20,6 +20,8 @@ from typing import Any
 
 import trio
 
+from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
+from shardkv.client.router import Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import (
     CHANGES,
@@ -49,10 +51,10 @@ from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
 from shardkv.ctrler.moves import UnexpectedReply
 from shardkv.ctrler.upgrade import raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
-from shardkv.group_caller import ATTEMPT_MAX_S, GroupCaller
-from shardkv.host import Event, PeerHost, PeerSpec, create_peer, run_hosts, wall_ms
-from shardkv.kv_machine import KvMachine, VersionedMachine
-from shardkv.kvsrv_host import KvServerHost, create_kvsrv
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine
+from shardkv.peer.host import Event, PeerHost, PeerSpec, create_peer, run_hosts, wall_ms
+from shardkv.peer.kvsrv_host import KvServerHost, create_kvsrv
+from shardkv.peer.tokens import Grant, checked_grant
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, decode_reply, error
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.levels import Level
@@ -61,9 +63,7 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import LogId
-from shardkv.router import Routing, encode_routing
 from shardkv.store.engine import ReadTxn
-from shardkv.tokens import Grant, checked_grant
 
 # --- the queue -------------------------------------------------------------------------------------------------------
 
@@ -147,7 +147,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
 
 
 class ControllerService:
-    """The controller of one peer; see `shardkv.host.Service`."""
+    """The controller of one peer; see `shardkv.peer.host.Service`."""
 
     needs: Mapping[int, Role] = NEEDS
 

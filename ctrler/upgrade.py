@@ -14,9 +14,9 @@ from contextlib import suppress
 
 import trio
 
+from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.ctrler.moves import ShardGroup, upgrade_refusal
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.group_caller import ATTEMPT_S
 from shardkv.protocol import Method, decode_reply, level_in
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level, NotRaised

@@ -7,10 +7,10 @@ higher one.
 
     level  since  format of the disk  what is different
     1      0.1.0  2
-    2      0.2.0  3                   sessions keep a number for the reason of a refusal (`shardkv.reasons`);
+    2      0.2.0  3                   sessions keep a number for the reason of a refusal (`shardkv.machine.reasons`);
                                       the long replies of a scope are limited (`shardkv.raftlog.sessions`);
                                       a vote says if its peer is behind (`shardkv.raftlog.election`);
-                                      a repeated freeze replies with the present time (`shardkv.group_machine`);
+                                      a repeated freeze replies with the present time (`shardkv.machine.group_machine`);
                                       commands that move a shard name their level (`shardkv.protocol`)
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies

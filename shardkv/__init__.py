@@ -3,11 +3,9 @@
 `open` and `open_sync` open a store in a folder, without a server. `connect` and `connect_sync` open a client of a
 cluster, with the same calls. See `shardkv.client`.
 
-The other modules here are the servers of shard groups, and the format of requests, replies and commands. They stand
-on `shardkv.raftlog` and `shardkv.store`. They do not know `shardkv.ctrler`, which moves shards between groups.
-
-**The rule**: a group's state machine decides which shards the group owns, while it applies log entries. Nobody else
-does. Each read checks the owner in the same state that it reads.
+`machine` is what a group replicates, `peer` the process around it, and `redis` its port for Redis' clients. `protocol` is
+the format of requests, replies and commands. They stand on `shardkv.raftlog` and `shardkv.store`. They do not know
+`shardkv.ctrler`, which moves shards between groups.
 
 PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported shardkv before it starts pytest.
 """
@@ -19,13 +17,13 @@ from typing import TYPE_CHECKING, Any
 from shardkv.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
-    from shardkv.client import Client as Client
-    from shardkv.client import Row as Row
-    from shardkv.client import SyncClient as SyncClient
-    from shardkv.client import Versioned as Versioned
-    from shardkv.client import connect as connect
-    from shardkv.client import connect_sync as connect_sync
-    from shardkv.client_watch import Change as Change
+    from shardkv.client.api import Client as Client
+    from shardkv.client.api import Row as Row
+    from shardkv.client.api import SyncClient as SyncClient
+    from shardkv.client.api import Versioned as Versioned
+    from shardkv.client.api import connect as connect
+    from shardkv.client.api import connect_sync as connect_sync
+    from shardkv.client.watch import Change as Change
     from shardkv.config import ShardConfig as ShardConfig
     from shardkv.embedded import open as open
     from shardkv.embedded import open_sync as open_sync
@@ -41,17 +39,17 @@ if TYPE_CHECKING:
     from shardkv.errors import VersionMismatch as VersionMismatch
 
 _HOMES = {
-    "Change": "client_watch",
+    "Change": "client.watch",
     "LockHeld": "errors",
     "LockLost": "errors",
     "NotANumber": "errors",
     "SeveralShards": "errors",
-    "Client": "client",
-    "Row": "client",
-    "Versioned": "client",
-    "SyncClient": "client",
-    "connect": "client",
-    "connect_sync": "client",
+    "Client": "client.api",
+    "Row": "client.api",
+    "Versioned": "client.api",
+    "SyncClient": "client.api",
+    "connect": "client.api",
+    "connect_sync": "client.api",
     "open": "embedded",
     "open_sync": "embedded",
     "ShardConfig": "config",

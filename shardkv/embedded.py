@@ -1,6 +1,6 @@
 """A store in a folder, in the caller's own process: `open` on Trio and asyncio, `open_sync` in scripts and threads.
 
-It has the calls of `connect` and `connect_sync`, and needs no server and no port. It is a kvsrv (`shardkv.kvsrv`) that
+It has the calls of `connect` and `connect_sync`, and needs no server and no port. It is a kvsrv (`shardkv.peer.kvsrv`) that
 the client calls directly, so the folder looks like that of a kvsrv:
 
     FOLDER/state/    the database
@@ -27,18 +27,18 @@ from typing import Any, Literal, Self
 
 import trio
 
-from shardkv.client import DEADLINE_S, Client, SyncClient, Versioned, in_use, make_group_client
-from shardkv.client_session import result_of
+from shardkv.client.api import DEADLINE_S, Client, SyncClient, Versioned, in_use, make_group_client
+from shardkv.client.session import result_of
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
-from shardkv.kv_machine import DUE, KvMachine, kvsrv_tables
-from shardkv.kvsrv import KvServer
-from shardkv.peer_disk import STATE_STALL_S, open_shrunk, watch_disk
+from shardkv.machine.kv_machine import DUE, KvMachine, kvsrv_tables
+from shardkv.peer.disk import STATE_STALL_S, open_shrunk, watch_disk
+from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.server import GroupServer
 from shardkv.protocol import MAX_REASON_CHARS, OK_FIELDS, Code, Method, decode_reply, error
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.raftlog.storage import format_of, mark_level
 from shardkv.raftlog.types import LEVEL
-from shardkv.server import GroupServer
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp

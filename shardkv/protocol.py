@@ -30,7 +30,7 @@ and their fields. The fields of an OK reply depend on the method:
   shard has expired without a change for it. Peers before 0.2.0 refuse this method.
 * In WRITE, `client` 0 means that there is no session. MOVE is always sent without one. `seq`,
   `acked_below` and `as_of` belong to the client's session on the shard (`shardkv.raftlog.sessions`).
-* `shardkv.admin` describes the calls about a peer, `shardkv.ctrler.api` the calls of the controllers.
+* `shardkv.peer.admin` describes the calls about a peer, `shardkv.ctrler.api` the calls of the controllers.
 
 **Commands** are what WRITE carries and what the log stores. They are arrays that begin with a tag (`Tag`):
 

@@ -31,7 +31,7 @@ CODE = re.compile(r"  # (?:fails|exit code (\d))")
 ELSEWHERE = {
     "simulated-network.md": "tests/tools/simnet/test_page.py",
     "testing-your-own.md": "tests/tools/test_pytest_plugin.py",
-    "client.md": "tests/shardkv/test_client_page.py",
+    "client.md": "tests/shardkv/client/test_client_page.py",
     "redis.md": "tests/tools/test_redis_programs.py",
 }
 """Pages whose commands another test runs."""

@@ -293,7 +293,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
         from shardkv.ctrler.service import create_controller
-        from shardkv.host import create_peer
+        from shardkv.peer.host import create_peer
 
         for peer in range(len(manifest.groups[gid].addresses)):
             settings = replace(manifest.settings(self.folder, gid, peer), level=level)
@@ -491,7 +491,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def status(self) -> list[dict[str, Any]]:
         """The state of every peer: name, gid, peer, address, state (running, paused, dead, silent or removed), pid,
-        denied (why a handshake failed, or None). If the peer answers, also the keys of PEER_STATUS (`shardkv.admin`)."""
+        denied (why a handshake failed, or None). If the peer answers, also the keys of PEER_STATUS (`shardkv.peer.admin`)."""
         manifest = self.manifest
         addresses = self.addresses()
         paused = {name for name in addresses if manifest.local and self.process(name).is_paused()}

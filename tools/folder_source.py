@@ -19,21 +19,21 @@ from typing import Any
 
 import trio
 
+from shardkv.client.group_caller import ATTEMPT_S, GroupCaller
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.moves import Move, Mover, ShardGroup
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
-from shardkv.group_caller import ATTEMPT_S, GroupCaller
-from shardkv.group_machine import entries_after, page_reply
-from shardkv.kv_machine import KvMachine
-from shardkv.kvsrv import time_at_start
+from shardkv.machine.group_machine import entries_after, page_reply
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.shards import scope_of
+from shardkv.machine.versioned import Contents
+from shardkv.peer.kvsrv import time_at_start
 from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LEVEL
-from shardkv.shards import scope_of
 from shardkv.store.engine import Engine, ReadTxn
-from shardkv.versioned import Contents
 
 
 class FolderSource:

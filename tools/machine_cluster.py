@@ -15,7 +15,7 @@ from random import Random, SystemRandom
 
 import trio
 
-from shardkv.client import find_token
+from shardkv.client.api import find_token
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.base import CallFailed, RpcClient

@@ -128,7 +128,7 @@ async def _agreed(
 
 def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
     from shardkv.ctrler.service import create_controller
-    from shardkv.host import create_peer
+    from shardkv.peer.host import create_peer
 
     folder, gid = cluster.folder, settings.gid
     _set_aside(settings.directory)

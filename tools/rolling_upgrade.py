@@ -15,7 +15,7 @@ import trio
 
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, upgrade
 from shardkv.errors import Maybe, Refused
-from shardkv.first_format import old_data_elsewhere
+from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL

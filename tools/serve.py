@@ -38,7 +38,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import leaves
-from shardkv.first_format import old_data_elsewhere
+from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.raftlog.net.address import address_text, is_loopback
 from shardkv.tools.settings import PeerSettings, read_settings
 from shardkv.tools.toml_file import SettingsError
@@ -46,7 +46,7 @@ from shardkv.tools.toml_file import SettingsError
 if TYPE_CHECKING:
     import trio
 
-    from shardkv.host import PeerSpec
+    from shardkv.peer.host import PeerSpec
     from shardkv.raftlog.net.tls import Certificate
 
 
@@ -89,9 +89,9 @@ every shard, the search for cycles took 5 % of the time and up to 26 ms in one g
 INSECURE = "nothing is encrypted (init --insecure): who can reach the network can read and change all data"
 
 VIEW_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "--viewer")
-"""Shows a peer's disk to callers (`shardkv.disk_views`)."""
+"""Shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
 EXPORT_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "export", "{}")
-"""Writes an export before the log is compacted (`shardkv.exports`)."""
+"""Writes an export before the log is compacted (`shardkv.peer.exports`)."""
 
 _ADDRESS_ERRORS = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, errno.EPERM})
 
@@ -256,7 +256,7 @@ def _host(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSpec], None]]:
         from shardkv.ctrler.service import create_controller, run_controller
 
         return run_controller, partial(create_controller, forming=True)
-    from shardkv.host import create_peer, run_peer
+    from shardkv.peer.host import create_peer, run_peer
 
     return run_peer, partial(create_peer, forming=True)
 

@@ -20,9 +20,9 @@ copied or written again at any time.
     cert = "server-1-0.crt"                        # optional: the peer's certificate, for TLS
     key = "server-1-0.key"                         # optional: its key, if that is not in the same file
     ca = "ca.crt"                                  # optional: the authority that must have signed all peers' certificates
-    keep_exports = 0                               # optional: how many exports the peer keeps (`shardkv.exports`)
-    metrics = "127.0.0.1:9100"                     # optional: answer monitors there (`shardkv.metrics`)
-    redis = "127.0.0.1:6379"                       # optional: answer Redis' clients there (`shardkv.redis_server`)
+    keep_exports = 0                               # optional: how many exports the peer keeps (`shardkv.peer.exports`)
+    metrics = "127.0.0.1:9100"                     # optional: answer monitors there (`shardkv.peer.metrics`)
+    redis = "127.0.0.1:6379"                       # optional: answer Redis' clients there (`shardkv.redis.server`)
 
     [limits]                                       # optional: of its port, see `shardkv.raftlog.net.tcp_server.ServerLimits`
     clients_max = 896
@@ -75,7 +75,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shardkv.first_format import WORK, is_old_peer, is_old_settings, way_on
+from shardkv.peer.first_format import WORK, is_old_peer, is_old_settings, way_on
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -87,7 +87,7 @@ from shardkv.tools.toml_file import (
 )
 
 if TYPE_CHECKING:
-    from shardkv.host import PeerSpec
+    from shardkv.peer.host import PeerSpec
 
 
 FORMAT = 1
@@ -96,7 +96,7 @@ LEVEL_FORMAT = 2
 """Of a peer's file with a level."""
 CLUSTER_ID_BYTES = 16
 TOKEN_FILE = "admin.token"
-"""In a cluster's directory: what its commands may do. See `shardkv.client.find_token`."""
+"""In a cluster's directory: what its commands may do. See `shardkv.client.api.find_token`."""
 CA_FILE = "ca.crt"
 """In a cluster's directory: the authority that has signed the certificates of its peers."""
 STORES = ("kvraft", "kvsrv")
@@ -143,8 +143,8 @@ class PeerSettings:
         return f"server-{self.gid}-{self.peer}"
 
     def spec(self) -> PeerSpec:
-        """The same for `shardkv.host`, which runs the peer, but without its certificate."""
-        from shardkv.host import PeerSpec  # slow to load, and only needed to run a peer
+        """The same for `shardkv.peer.host`, which runs the peer, but without its certificate."""
+        from shardkv.peer.host import PeerSpec  # slow to load, and only needed to run a peer
         from shardkv.raftlog.net.tcp_server import ServerLimits
 
         return PeerSpec(

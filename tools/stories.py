@@ -15,14 +15,14 @@ from pathlib import Path
 
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
+from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.state import Follower
 from shardkv.raftlog.storage import LOG_TABLES, format_of, index_key, read_entries
 from shardkv.raftlog.types import LEVEL, EntryKind
-from shardkv.router import GroupFinder
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine

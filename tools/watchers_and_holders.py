@@ -10,11 +10,11 @@ from random import Random
 import trio
 
 from shardkv import txn
-from shardkv.client import Client
-from shardkv.client_watch import Change, Watch
-from shardkv.lock import Lock
+from shardkv.client.api import Client
+from shardkv.client.lock import Lock
+from shardkv.client.watch import Change, Watch
+from shardkv.machine.watches import RECENT_KEYS
 from shardkv.protocol import continues
-from shardkv.watches import RECENT_KEYS
 
 PREFIX = b"{r}"
 ITEM = PREFIX + b"a-"

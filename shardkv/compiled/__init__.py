@@ -29,13 +29,13 @@ MODULES = (
     "raftlog/net/frames.py",
     "raftlog/rsm.py",
     "raftlog/sessions.py",
-    "group_machine.py",
-    "kv_machine.py",
     "protocol.py",
-    "server.py",
-    "shards.py",
-    "versioned.py",
-    "watches.py",
+    "machine/group_machine.py",
+    "machine/kv_machine.py",
+    "machine/shards.py",
+    "machine/versioned.py",
+    "machine/watches.py",
+    "peer/server.py",
 )
 """The modules, as paths in the package `shardkv`."""
 
@@ -45,7 +45,9 @@ PACKAGE = Path(__file__).resolve().parents[1]
 def sources() -> list[Path]:
     """The source that counts: also of the modules beside `MODULES`, because their types are a part of the machine code."""
     return sorted(
-        path for folder in ("", "store", "raftlog", "raftlog/net") for path in (PACKAGE / folder).glob("*.py")
+        path
+        for folder in ("", "machine", "peer", "store", "raftlog", "raftlog/net")
+        for path in (PACKAGE / folder).glob("*.py")
     )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.moves import Mover, ShardGroup
 from shardkv.errors import KvError, Refused

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 import trio
 
+from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.config_store import NEXT, Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.moves import SILENCE_S, Mover
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.group_caller import GroupCaller
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.shards import State
 from shardkv.protocol import Keep, decode_command
-from shardkv.shards import State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
 

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.ctrler.config_store import LocalStore
 from shardkv.errors import Unavailable
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Code
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine
 

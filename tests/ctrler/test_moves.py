@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import trio
 
+from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.moves import Move, Mover, ShardGroup, UnexpectedReply
-from shardkv.group_caller import GroupCaller
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.shards import ShardRecord, State
 from shardkv.protocol import EMPTY_SUMMARY, Install, Put, encode_command
-from shardkv.shards import ShardRecord, State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld, simulate

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.client import make_group_client
+from shardkv.client.api import make_group_client
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT

@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 
 from shardkv.ctrler.config_store import ConfigStore, config_key
-from shardkv.group_machine import GroupMachine
-from shardkv.shards import State
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.shards import State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
 

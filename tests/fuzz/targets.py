@@ -15,9 +15,11 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from shardkv.client.router import Routing, decode_routing, encode_routing
 from shardkv.config import ShardConfig
-from shardkv.group_machine import GroupMachine
-from shardkv.metrics import request_line
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.peer.metrics import request_line
+from shardkv.peer.tokens import checked_grants
 from shardkv.protocol import (
     AddStep,
     AppendStep,
@@ -56,15 +58,13 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.redis_commands import SCRIPTS, RedisError, answers, glob, joined, key_commands
-from shardkv.redis_protocol import COMMAND_BYTES, CommandReader, encode
-from shardkv.router import Routing, decode_routing, encode_routing
+from shardkv.redis.commands import SCRIPTS, RedisError, answers, glob, joined, key_commands
+from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
 from shardkv.store.data_file import check_pages, verify_pages
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tokens import checked_grants
 from shardkv.tools.checker.history import BadHistory, Op, read_history, to_line
 from shardkv.tools.checker.jepsen import read_jepsen
 from shardkv.tools.checker.models import RegisterModel

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 from shardkv.config import NSHARDS, shard_of
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Install, Put, encode_command, summary_without_source
 from shardkv.raftlog.machine import Operation, encode_operations, plain
 from shardkv.raftlog.rsm import FLUSH_BYTES, Rsm

@@ -36,6 +36,7 @@ import trio
 
 import shardkv
 from shardkv.errors import KvError
+from shardkv.peer.tokens import ASK_S
 from shardkv.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role, Token, token_id
@@ -45,8 +46,7 @@ from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Hello, Kind, enc
 from shardkv.raftlog.net.tcp_link import CONNECT_S, HandshakeRefused, dial
 from shardkv.raftlog.net.tls import server_name
 from shardkv.raftlog.node import NodeLimits
-from shardkv.redis_protocol import encode
-from shardkv.tokens import ASK_S
+from shardkv.redis.protocol import encode
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.peer_calls import controller_client, network, peer_status
 from shardkv.tools.settings import certificate_files, new_token, read_settings, write_manifest

@@ -21,13 +21,13 @@ from time import perf_counter, thread_time
 import trio
 
 import shardkv
+from shardkv.peer.server import Gate
 from shardkv.protocol import NEEDS, Method
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.server import Gate
 from shardkv.tools.cluster import Layout, LocalCluster
 from shardkv.tools.settings import certificate_files, new_token, write_manifest
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, fill_log, fill_state, state_tables, write_hard

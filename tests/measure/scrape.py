@@ -17,7 +17,7 @@ from time import thread_time
 
 import trio
 
-from shardkv.host import run_peer
+from shardkv.peer.host import run_peer
 from shardkv.tools.cluster import Layout, ProcessCluster
 from shardkv.tools.processes import free_ports
 

@@ -7,8 +7,8 @@ from time import process_time
 
 import trio
 
-from shardkv.client import make_group_client
-from shardkv.kv_machine import KvMachine
+from shardkv.client.api import make_group_client
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate

@@ -13,7 +13,7 @@ from typing import cast
 import trio
 
 from shardkv.config import NSHARDS, shard_of
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Install, Put, encode_command, summary_without_source
 from shardkv.raftlog.machine import Operation, encode_operations, plain
 from shardkv.raftlog.net.base import Request

@@ -58,7 +58,7 @@ MACHINES = (
         "a shard moves without its sessions",
         (
             Edit(
-                "shardkv.group_machine",
+                "shardkv.machine.group_machine",
                 "        sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)\n",
                 "        sessions.drop_sessions(txn, scope, 1 << 20)\n",
             ),
@@ -70,7 +70,7 @@ MACHINES = (
         "a shard that is on its way out still answers gets, while its new owner takes puts",
         (
             Edit(
-                "shardkv.kv_machine",
+                "shardkv.machine.kv_machine",
                 "        if record.state is not _SERVING:\n            return wrong_group(record)\n"
                 "        return versioned.get(",
                 "        if record.state not in (State.SERVING, State.FROZEN):\n            return wrong_group(record)\n"
@@ -84,7 +84,7 @@ MACHINES = (
         "a put is applied to a shard that has been handed over",
         (
             Edit(
-                "shardkv.kv_machine",
+                "shardkv.machine.kv_machine",
                 "        if record.state is not _SERVING:\n            return record\n",
                 "        if record.state not in (State.SERVING, State.FROZEN):\n            return record\n",
             ),
@@ -109,7 +109,7 @@ MACHINES = (
         "a write whose deadline comes while it is on its way is told as surely without effect",
         (
             Edit(
-                "shardkv.client_session",
+                "shardkv.client.session",
                 "        before, self.uncertain = self.uncertain, True",
                 "        before = self.uncertain",
             ),
@@ -121,7 +121,7 @@ MACHINES = (
         "without a session a write is repeated after a lost reply, though it may take effect twice",
         (
             Edit(
-                "shardkv.client_session",
+                "shardkv.client.session",
                 "            if self.uncertain and not self.repeatable:",
                 "            if False:",
             ),
@@ -131,7 +131,7 @@ MACHINES = (
         "repeated-without-a-session",
         "issue 13: what makes a lossy network fast",
         "a write without a session is sent again while the first is still out, and may take effect twice",
-        (Edit("shardkv.client_session", "repeatable=self.session is not None", "repeatable=True"),),
+        (Edit("shardkv.client.session", "repeatable=self.session is not None", "repeatable=True"),),
     ),
     Mutant(
         "no-space-means-no",
@@ -139,7 +139,7 @@ MACHINES = (
         "a repeated try that is refused for space is told as surely without effect, though the first may have had some",
         (
             Edit(
-                "shardkv.client_session",
+                "shardkv.client.session",
                 "        if self.uncertain and reply.code in (Code.NO_SPACE, Code.REFUSED):",
                 "        if False:",
             ),
@@ -151,7 +151,7 @@ MACHINES = (
         "without sessions a repeated put that finds another version is told as a mismatch",
         (
             Edit(
-                "shardkv.client_session",
+                "shardkv.client.session",
                 "        return result_of(reply, uncertain=self.uncertain and self.session is None)",
                 "        return result_of(reply, uncertain=False)",
             ),
@@ -162,8 +162,10 @@ MACHINES = (
         "found by a user's program",
         "a scan that goes on after an error leaves out the shard whose page it could not get",
         (
-            Edit("shardkv.client", "            del wanted[shard]\n", ""),
-            Edit("shardkv.client", "after: bytes | None = wanted[shard]", "after: bytes | None = wanted.pop(shard)"),
+            Edit("shardkv.client.api", "            del wanted[shard]\n", ""),
+            Edit(
+                "shardkv.client.api", "after: bytes | None = wanted[shard]", "after: bytes | None = wanted.pop(shard)"
+            ),
         ),
     ),
     Mutant(
@@ -176,7 +178,7 @@ MACHINES = (
         "rights-are-not-judged",
         "issue 18",
         "whoever may connect may do everything",
-        (Edit("shardkv.server", "        if role < Role.PEER:\n", "        if role < Role.NOBODY:\n"),),
+        (Edit("shardkv.peer.server", "        if role < Role.PEER:\n", "        if role < Role.NOBODY:\n"),),
     ),
     Mutant(
         "a-reader-watches-the-controllers",
@@ -188,7 +190,7 @@ MACHINES = (
         "a-stranger-is-served",
         "issue 18",
         "a caller without a token may read",
-        (Edit("shardkv.server", "role = requests[0].role\n", "role = max(requests[0].role, Role.READ)\n"),),
+        (Edit("shardkv.peer.server", "role = requests[0].role\n", "role = max(requests[0].role, Role.READ)\n"),),
     ),
     Mutant(
         "a-write-moves-shards",
@@ -196,7 +198,7 @@ MACHINES = (
         "a command that only controllers may send is taken from any writer",
         (
             Edit(
-                "shardkv.server",
+                "shardkv.peer.server",
                 "            if request.method == Method.WRITE and self.machine.moves_shards(operation.command):\n",
                 "            if False:\n",
             ),
@@ -208,7 +210,7 @@ MACHINES = (
         "a key that was deleted begins with version 1 again, and an old condition fits it",
         (
             Edit(
-                "shardkv.versioned",
+                "shardkv.machine.versioned",
                 "    version = (current or contents.removed) + 1",
                 "    version = current + 1",
             ),
@@ -218,7 +220,7 @@ MACHINES = (
         "half-a-transaction",
         "issue 19",
         "only the first step of a transaction is written",
-        (Edit("shardkv.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),),
+        (Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),),
     ),
     Mutant(
         "a-lock-held-twice",
@@ -226,7 +228,7 @@ MACHINES = (
         "whoever asks for a lock gets it",
         (
             Edit(
-                "shardkv.lock",
+                "shardkv.client.lock",
                 "            when=[txn.check(self._key, version=0)],",
                 "            when=[],",
             ),
@@ -237,9 +239,9 @@ MACHINES = (
         "our own: a short outage",
         "a block is entered although the answer came after the lock's time",
         (
-            Edit("shardkv.lock", "if token and asked.age_s() > self._sure_s / 2:", "if False:"),
-            Edit("shardkv.lock", "if token and asked.age_s() < self._sure_s:", "if token:"),
-            Edit("shardkv.lock", "            if hold.left_s() > 0:", "            if True:"),
+            Edit("shardkv.client.lock", "if token and asked.age_s() > self._sure_s / 2:", "if False:"),
+            Edit("shardkv.client.lock", "if token and asked.age_s() < self._sure_s:", "if token:"),
+            Edit("shardkv.client.lock", "            if hold.left_s() > 0:", "            if True:"),
         ),
     ),
     Mutant(
@@ -248,37 +250,41 @@ MACHINES = (
         "tasks that share a lock object also share the value in its key, and each takes the other's for its own",
         (
             Edit(
-                "shardkv.lock",
+                "shardkv.client.lock",
                 "trio.Semaphore(1)",
                 "trio.Semaphore(2)\n        self._value = client._router.rng.randbytes(16)",
             ),
-            Edit("shardkv.lock", '        self._value = b""\n', "        self._value = lock._value\n"),
-            Edit("shardkv.lock", "        self._value = self._client._router.rng.randbytes(16)\n", ""),
+            Edit("shardkv.client.lock", '        self._value = b""\n', "        self._value = lock._value\n"),
+            Edit("shardkv.client.lock", "        self._value = self._client._router.rng.randbytes(16)\n", ""),
         ),
     ),
     Mutant(
         "a-watch-reset-by-others",
         "our own: thousands of unrelated writes",
         "a watch is reset whenever a peer does not remember its position",
-        (Edit("shardkv.client_watch", "elif shard.is_whole and continues(", "elif False and continues("),),
+        (Edit("shardkv.client.watch", "elif shard.is_whole and continues(", "elif False and continues("),),
     ),
     Mutant(
         "a-watch-compares-no-deletes",
         "our own: the price of no reset",
         "a watch that reads its keys again says nothing about those that are gone",
-        (Edit("shardkv.client_watch", "                changes.append(Change(key, None, 0))\n", ""),),
+        (Edit("shardkv.client.watch", "                changes.append(Change(key, None, 0))\n", ""),),
     ),
     Mutant(
         "no-position-in-the-present-state",
         "our own: a program that keeps each position",
         "the position is empty during the present state, so a watch that continues there misses a delete",
-        (Edit("shardkv.client_watch", "(changes, dict.fromkeys(self._shards, _NOWHERE))", "(changes, {})"),),
+        (Edit("shardkv.client.watch", "(changes, dict.fromkeys(self._shards, _NOWHERE))", "(changes, {})"),),
     ),
     Mutant(
         "a-watch-forgets",
         "issue 19; etcd#18667",
         "a watch whose position is older than what the peer remembers goes on, and has missed changes",
-        (Edit("shardkv.watches", "        if not first <= position <= upto", "        if not position <= upto"),),
+        (
+            Edit(
+                "shardkv.machine.watches", "        if not first <= position <= upto", "        if not position <= upto"
+            ),
+        ),
     ),
     Mutant(
         "a-change-missed-across-a-move",
@@ -286,12 +292,12 @@ MACHINES = (
         "a shard comes back to a group, which still remembers the keys that changed there before",
         (
             Edit(
-                "shardkv.kv_machine",
+                "shardkv.machine.kv_machine",
                 "        if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):",
                 "        if recent is None:",
             ),
             Edit(
-                "shardkv.kv_machine",
+                "shardkv.machine.kv_machine",
                 "        if recent is None or recent.scope != scope:",
                 "        if recent is None:",
             ),
@@ -303,7 +309,7 @@ MACHINES = (
         "a moved shard does not know when its keys expire",
         (
             Edit(
-                "shardkv.group_machine",
+                "shardkv.machine.group_machine",
                 "                contents.replace(txn, name, None, payload)",
                 "                txn.put(versioned.ROWS, contents.scope + name, payload)\n"
                 "                contents.count(name, None, payload)",
@@ -316,7 +322,7 @@ MACHINES = (
         "a moved shard counts its changes from 0 again",
         (
             Edit(
-                "shardkv.group_machine",
+                "shardkv.machine.group_machine",
                 "        record = record._replace(changes=wanted.changes, removed=wanted.removed, time_ms=wanted.time_ms)",
                 "        wanted = wanted._replace(changes=0, removed=0)\n"
                 "        record = record._replace(time_ms=wanted.time_ms)",
@@ -329,7 +335,7 @@ MACHINES = (
         "transactions have no session: one that is sent again takes effect again",
         (
             Edit(
-                "shardkv.kv_machine",
+                "shardkv.machine.kv_machine",
                 "        if type(found) not in versioned.APPLY:",
                 "        if type(found) not in versioned.APPLY or isinstance(found, Transact):",
             ),
@@ -361,7 +367,7 @@ MACHINES = (
         "a-due-key-is-read",
         "version 0.1.0",
         "the first reads after a restart or a suspend return keys whose time has come",
-        (Edit("shardkv.versioned", "    if time_ms < expires_ms <= now_ms:", "    if False:"),),
+        (Edit("shardkv.machine.versioned", "    if time_ms < expires_ms <= now_ms:", "    if False:"),),
     ),
     Mutant(
         "time-moves-back",
@@ -389,7 +395,7 @@ CONTROLLERS = (
         "an old controller's freeze, install or delete is taken",
         (
             Edit(
-                "shardkv.shards",
+                "shardkv.machine.shards",
                 "    return Relation.LOWER if num < stored else Relation.HIGHER",
                 "    return Relation.HIGHER",
             ),
@@ -407,12 +413,12 @@ CONTROLLERS = (
         "a repeated install replaces a shard that has served puts since",
         (
             Edit(
-                "shardkv.shards",
+                "shardkv.machine.shards",
                 "    (State.SERVING, Event.INSTALL): Action.AGAIN,",
                 "    (State.SERVING, Event.INSTALL): Action.INSTALL_ANEW,",
             ),
             Edit(
-                "shardkv.shards",
+                "shardkv.machine.shards",
                 "    (State.SERVING, Event.CHUNK): Action.INSTALLED,",
                 "    (State.SERVING, Event.CHUNK): Action.STAGE,",
             ),
@@ -474,7 +480,7 @@ CONTROLLERS = (
         "keys that are written between the controller's look and the freeze go with the last group",
         (
             Edit(
-                "shardkv.group_machine",
+                "shardkv.machine.group_machine",
                 "                    if command.gid == NOBODY and record.rows:",
                 "                    if False:",
             ),
@@ -487,12 +493,12 @@ CONTROLLERS = (
         "an install serves what is staged, without comparing it with what the source had",
         (
             Edit(
-                "shardkv.group_machine",
+                "shardkv.machine.group_machine",
                 "        if record.position < wanted.last:\n            return error(Code.RESUME, record.position)\n"
                 "        record = record",
                 "        record = record",
             ),
-            Edit("shardkv.group_machine", "        if staged != wanted:\n", "        if False:\n"),
+            Edit("shardkv.machine.group_machine", "        if staged != wanted:\n", "        if False:\n"),
             Edit(
                 "shardkv.ctrler.moves",
                 "                    after, more = page.last, page.more\n",
@@ -591,13 +597,13 @@ CLIENTS = (
         "a-call-waits-for-the-controllers",
         "version 0.1.0",
         "a call that finds its group silent waits for the controllers, and does not ask the group again",
-        (Edit("shardkv.router", "self._ask(check=bool(group.denied))", "await self.router.refresh()"),),
+        (Edit("shardkv.client.router", "self._ask(check=bool(group.denied))", "await self.router.refresh()"),),
     ),
     Mutant(
         "one-controller-for-ever",
         "version 0.1.0",
         "a client knows only the controller that it was given",
-        (Edit("shardkv.controller_caller", "self.rpc.start_soon(ask_all)", "pass"),),
+        (Edit("shardkv.client.controller_caller", "self.rpc.start_soon(ask_all)", "pass"),),
     ),
     Mutant(
         "a-watch-ends-its-client",
@@ -606,12 +612,12 @@ CLIENTS = (
         (
             NOT_CONTAINED,
             Edit(
-                "shardkv.client_watch",
+                "shardkv.client.watch",
                 "except Unavailable:\n                await trio.sleep(REST_S)",
                 "except ():\n                pass",
             ),
             Edit(
-                "shardkv.client_watch",
+                "shardkv.client.watch",
                 "except Exception as error:  # noqa: BLE001  # tidy: the caller gets it",
                 "except () as error:",
             ),
@@ -621,13 +627,16 @@ CLIENTS = (
         "a-dead-peer-ends-the-client",
         "our own: the price of learning the controllers",
         "the task that asks for the controllers' addresses raises in the client's loop if a peer is down",
-        (NOT_CONTAINED, Edit("shardkv.controller_caller", "except (CallFailed, CodecError):", "except CodecError:")),
+        (
+            NOT_CONTAINED,
+            Edit("shardkv.client.controller_caller", "except (CallFailed, CodecError):", "except CodecError:"),
+        ),
     ),
     Mutant(
         "a-first-write-without-a-tick",
         "version 0.1.0",
         "a new client's write that is sent twice ends in `Maybe` if its shard has ever forgotten a session",
-        (Edit("shardkv.client_session", "await self._ask_tick(finder)", "pass"),),
+        (Edit("shardkv.client.session", "await self._ask_tick(finder)", "pass"),),
     ),
 )
 

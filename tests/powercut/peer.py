@@ -40,11 +40,11 @@ from typing import Any
 
 import trio
 
-from shardkv.client import make_group_client
+from shardkv.client.api import make_group_client
+from shardkv.client.group_caller import GroupCaller, reply_array
 from shardkv.errors import KvError
-from shardkv.group_caller import GroupCaller, reply_array
-from shardkv.group_machine import GroupMachine
-from shardkv.host import PeerHost, PeerSpec, create_peer
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.peer.host import PeerHost, PeerSpec, create_peer
 from shardkv.protocol import (
     OK_FIELDS,
     Code,

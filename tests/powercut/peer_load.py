@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import trio
 
-    from shardkv.host import PeerHost, PeerSpec
+    from shardkv.peer.host import PeerHost, PeerSpec
 
 
 GID = 1
@@ -64,7 +64,7 @@ def value_of(key: str, number: int) -> bytes:
 
 def spec_of(directory: Path, peer: int, ports: list[int]) -> PeerSpec:
     """What the peer is told."""
-    from shardkv.host import PeerSpec
+    from shardkv.peer.host import PeerSpec
     from shardkv.raftlog.config import RaftConfig
     from shardkv.raftlog.node import NodeLimits
 
@@ -92,8 +92,8 @@ def main(plan: Plan) -> None:
     """Make it if it is not there, and live."""
     import trio
 
-    from shardkv.group_machine import GroupMachine
-    from shardkv.host import PeerHost, create_peer
+    from shardkv.machine.group_machine import GroupMachine
+    from shardkv.peer.host import PeerHost, create_peer
     from shardkv.store.failpoints import FAILPOINTS
     from shardkv.tools.serve import SWITCH_INTERVAL_S
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from shardkv.client import make_group_client
-from shardkv.kv_machine import KvMachine
+from shardkv.client.api import make_group_client
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.integrity import EVERY, KEPT, Comparison
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.types import ZERO, LogId, Member, Membership

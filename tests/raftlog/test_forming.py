@@ -8,9 +8,9 @@ from random import Random
 import pytest
 import trio
 
-from shardkv.client import Client, make_group_client
+from shardkv.client.api import Client, make_group_client
 from shardkv.errors import Unavailable
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.membership import DiskIds, DiskWasLost, next_disk_ids
 from shardkv.raftlog.types import Mode
 from shardkv.tools.sim.group import SimGroup

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.client import Client, make_group_client
+from shardkv.client.api import Client, make_group_client
+from shardkv.client.group_caller import FIRST_LATE_S
 from shardkv.errors import Unavailable
-from shardkv.group_caller import FIRST_LATE_S
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.machine import plain

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from shardkv.client import Client, make_group_client
+from shardkv.client.api import Client, make_group_client
 from shardkv.errors import KvError
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.membership import ReplacementRefused, admit_replacement
 from shardkv.raftlog.node import NodeLimits

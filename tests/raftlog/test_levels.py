@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import AddStep, Put, Transact, encode_command
 from shardkv.raftlog.codec import CodecError, dumps, loads, pack_entry, pack_membership, unpack_entry, unpack_membership
 from shardkv.raftlog.levels import GroupLevel, NotRaised

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 import pytest
 import trio
 
-from shardkv.admin import WRITES_LOST, health
-from shardkv.client import Client
-from shardkv.kv_machine import KvMachine
+from shardkv.client.api import Client
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.admin import WRITES_LOST, health
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.rollback import FORKED, WENT_BACK

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 import trio
 
+from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
-from shardkv.group_caller import GroupCaller
-from shardkv.group_machine import GroupMachine
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import EMPTY_SUMMARY, Command, DeleteShard, Freeze, Install, Method, Put, encode_command
 from shardkv.raftlog import storage
 from shardkv.raftlog.config import RaftConfig

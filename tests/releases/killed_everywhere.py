@@ -7,7 +7,7 @@ import sys
 from itertools import count
 from pathlib import Path
 
-from shardkv.first_format import WORK
+from shardkv.peer.first_format import WORK
 from shardkv.tools.migration import migrate
 
 STEPS = ("os.rename", "os.mkdir", "os.remove", "os.rmdir", "shutil.copyfile")

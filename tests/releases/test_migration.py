@@ -12,7 +12,8 @@ from dataclasses import replace
 import pytest
 
 import shardkv
-from shardkv.first_format import WORK, state_tables_of
+from shardkv.machine.versioned import row_hash
+from shardkv.peer.first_format import WORK, state_tables_of
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations
@@ -31,7 +32,6 @@ from shardkv.tools.rolling_upgrade import stored_level
 from shardkv.tools.serve import serve
 from shardkv.tools.settings import need_manifest, read_settings
 from shardkv.tools.toml_file import TomlTable
-from shardkv.versioned import row_hash
 from tests.releases.stored import FIRST, HERE, call, expected, on_disk, unpack
 
 MOVES = ("move.freeze.done", "move.copy.done", "move.install.done", "move.delete.done")

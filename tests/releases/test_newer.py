@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 import shardkv
-from shardkv.group_machine import GroupMachine
-from shardkv.host import create_peer
-from shardkv.kv_machine import KvMachine, kvsrv_tables
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
+from shardkv.peer.host import create_peer
 from shardkv.raftlog.storage import LOG_TABLES, state_tables
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, Stamp, raise_stamp

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.config import ShardConfig
 from shardkv.raftlog.node import NodeLimits
 from shardkv.tools.sim.world import SimWorld

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from shardkv.client import make_group_client
-from shardkv.kv_machine import KvMachine
+from shardkv.client.api import make_group_client
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.net.sim import RELIABLE, UNRELIABLE
 from shardkv.raftlog.node import NodeLimits
 from shardkv.tools.sim.group import SimGroup

@@ -12,7 +12,7 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 
 import trio
 
-from shardkv.client import make_group_client
+from shardkv.client.api import make_group_client
 from shardkv.raftlog.net.sim import RELIABLE, UNRELIABLE, SimNetwork
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.sim.cluster import SimKvServer

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.errors import Maybe, NoKey, VersionMismatch
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import judge

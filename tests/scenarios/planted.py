@@ -46,14 +46,14 @@ OWN = (
         "a peer of the controllers' group dies of its own error",
         (
             Edit(
-                "shardkv.kv_machine",
+                "shardkv.machine.kv_machine",
                 _APPLY,
                 "        if at.position.index >= 6 and not DEAD and type(self).__name__ == 'KvMachine':\n"
                 "            from shardkv.store.engine import CorruptRecord\n"
                 "            DEAD.append(at)\n"
                 "            raise CorruptRecord('rows', b'k', 'planted')\n" + _APPLY,
             ),
-            Edit("shardkv.kv_machine", "def _grows(", _DEAD + "def _grows("),
+            Edit("shardkv.machine.kv_machine", "def _grows(", _DEAD + "def _grows("),
         ),
     ),
     Mutant(
@@ -61,9 +61,11 @@ OWN = (
         "issue 14: the one-client tests read only after a put that had failed",
         "a server answers gets from a cache of 50 ms, which puts do not clear",
         (
-            Edit("shardkv.versioned", "from struct import Struct\n", "from struct import Struct\nimport trio\n"),
             Edit(
-                "shardkv.versioned",
+                "shardkv.machine.versioned", "from struct import Struct\n", "from struct import Struct\nimport trio\n"
+            ),
+            Edit(
+                "shardkv.machine.versioned",
                 "def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> list[Any]:\n",
                 "CACHE = {}\n\n\n"
                 "def get(txn, scope, key, time_ms, now_ms=0):\n"

@@ -11,7 +11,7 @@ from functools import partial
 
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.raftlog.node import NodeLimits

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.config import NSHARDS, ShardConfig, shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.raftlog.net.sim import RELIABLE, UNRELIABLE

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.protocol import (
     EMPTY_SUMMARY,
     Command,

@@ -126,7 +126,7 @@ class Model(dict[bytes, tuple[bytes, int]]):
 
         match step:
             case Transact():
-                raise NotImplementedError("tests/shardkv/test_transactions.py has these by themselves")
+                raise NotImplementedError("tests/shardkv/machine/test_transactions.py has these by themselves")
             case GetStep():
                 return [value, version, expires - self.time[shard] if expires else None] if version else None
             case SetStep(_, new, ttl_ms):

@@ -11,18 +11,18 @@ from random import Random
 
 import trio
 
-from shardkv.client import find_token
+from shardkv.client.api import find_token
+from shardkv.client.router import Routing, encode_routing
 from shardkv.config import ShardConfig
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.peer.server import Gate
 from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
-from shardkv.redis_server import RedisServer, clients_of
-from shardkv.router import Routing, encode_routing
-from shardkv.server import Gate
+from shardkv.redis.server import RedisServer, clients_of
 from tests.shardkv.boxes import Box, install_empty
 
 LIMIT_S = 100.0

@@ -19,7 +19,12 @@ from tests.tools.installed import CHECKOUT
 
 LIMIT_S = 270.0
 CHOICE = (
-    *("tests/fuzz", "tests/shardkv/test_kv.py", "tests/shardkv/test_group.py", "tests/shardkv/test_turns.py"),
+    *(
+        "tests/fuzz",
+        "tests/shardkv/machine/test_kv.py",
+        "tests/shardkv/machine/test_group.py",
+        "tests/shardkv/peer/test_turns.py",
+    ),
     *("tests/raftlog/test_codec.py", "tests/raftlog/test_sessions.py", "tests/store/test_overlay.py"),
 )
 """The tests that run on the compiled copy."""

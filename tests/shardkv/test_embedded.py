@@ -17,13 +17,13 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv import txn
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.embedded import FolderServer
 from shardkv.protocol import Code, Method
 from shardkv.store.failpoints import arm, disarm_all
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli
-from tests.shardkv.test_background import awaited, blocked, check_calls, from_everywhere
+from tests.shardkv.client.test_background import awaited, blocked, check_calls, from_everywhere
 
 
 @from_everywhere

@@ -12,8 +12,8 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from shardkv.admin import WRITES_LOST
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.peer.admin import WRITES_LOST
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.cluster import _lines
 from shardkv.tools.cli.common import Failure, one_line_errors, printable, text_fields
@@ -68,7 +68,7 @@ def test_help_lists_every_command_without_loading_it() -> None:
 
 
 def test_a_peer_loads_no_command_line_and_nothing_for_show() -> None:
-    code = "import sys, shardkv.tools.serve, shardkv.host, shardkv.ctrler.service; print(*sys.modules)"
+    code = "import sys, shardkv.tools.serve, shardkv.peer.host, shardkv.ctrler.service; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     loaded = {name.partition(".")[0] for name in done.stdout.split()}
     assert not loaded & {"click", "rich", "argparse", "httpx", "pytest", "hypothesis"}

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-import shardkv.host
+import shardkv.peer.host
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster import ClusterError, Layout, LocalCluster, UpReport, WrongCall
 from shardkv.tools.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
@@ -151,16 +151,16 @@ def test_a_first_up_that_was_killed_is_finished_by_the_next(
 ) -> None:
     cluster = LocalCluster(tmp_path / "data")
     made: list[str] = []
-    create = shardkv.host.create_peer
+    create = shardkv.peer.host.create_peer
 
-    def create_some(spec: shardkv.host.PeerSpec, *machine: object, **options: object) -> None:
+    def create_some(spec: shardkv.peer.host.PeerSpec, *machine: object, **options: object) -> None:
         if len(made) == survivors:
             raise Killed
         made.append(spec.name)
         create(spec, *machine, **options)  # type: ignore[arg-type]
 
     with monkeypatch.context() as patch:
-        patch.setattr("shardkv.host.create_peer", create_some)
+        patch.setattr("shardkv.peer.host.create_peer", create_some)
         patch.setattr("shardkv.ctrler.service.create_peer", create_some)
         with cluster.locked(), pytest.raises(Killed):
             cluster.prepare(SMALL)
@@ -212,7 +212,7 @@ def test_a_peer_that_exists_is_not_bootstrapped_again(tmp_path: Path) -> None:
     with cluster.locked():
         made = cluster.prepare(SMALL)
     with pytest.raises(StoreError):
-        shardkv.host.create_peer(made.settings(cluster.folder, 1, 0).spec())
+        shardkv.peer.host.create_peer(made.settings(cluster.folder, 1, 0).spec())
 
 
 def test_data_without_its_manifest_is_left_alone(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Code, Install, InstallChunk, Method, unpack_summary
 from shardkv.tools.cluster import ClusterError, Layout, LocalCluster
 from shardkv.tools.folder_source import open_source

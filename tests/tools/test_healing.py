@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster import ClusterError, Layout, LocalCluster, WrongCall

@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 import shardkv
-from shardkv.client import _located, find_token
+from shardkv.client.api import _located, find_token
 from shardkv.raftlog.net.access import Token
 from shardkv.tools.cli.common import seeds_of
 from shardkv.tools.cli.main import cli

@@ -51,7 +51,7 @@ def nobody_runs(folder: Path) -> int:
 def test_it_is_not_the_checkout_that_is_tested(installed: Install, tmp_path: Path) -> None:
     program = (
         "import sys, shardkv.tools.pytest_plugin as plugin; print(plugin.__file__);"
-        "print(sorted({'trio', 'lmdb', 'cbor2', 'shardkv.client', 'shardkv.raftlog'} & set(sys.modules)));"
+        "print(sorted({'trio', 'lmdb', 'cbor2', 'shardkv.client.api', 'shardkv.raftlog'} & set(sys.modules)));"
     )
     done = installed.run(installed.python, "-c", program, cwd=tmp_path)
     file, heavy = done.stdout.splitlines()

@@ -33,7 +33,7 @@ from typing import Any
 import trio
 
 import shardkv
-from shardkv.client import find_token
+from shardkv.client.api import find_token
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient

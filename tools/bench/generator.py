@@ -25,14 +25,14 @@ from typing import Any
 
 import trio
 
-from shardkv.client import Client, find_token, make_client
+from shardkv.client.api import Client, find_token, make_client
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import QUERY, decode_routing
 from shardkv.config import shard_of
 from shardkv.errors import KvError, leaves
-from shardkv.group_caller import GroupCaller
 from shardkv.protocol import Code
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.router import QUERY, decode_routing
 from shardkv.tools.bench.report import Histogram
 from shardkv.tools.bench.wire import LoadError, Routes, Times, WireLoad
 from shardkv.tools.bench.workload import Job, Workload, draws, key_of, value_of

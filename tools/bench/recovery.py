@@ -39,7 +39,7 @@ from typing import Any
 import trio
 
 import shardkv
-from shardkv.client import find_token
+from shardkv.client.api import find_token
 from shardkv.config import shard_of
 from shardkv.errors import KvError
 from shardkv.raftlog.config import RaftConfig

@@ -15,8 +15,8 @@ from random import Random, SystemRandom
 from time import perf_counter
 from typing import Any
 
-from shardkv.client import find_token
-from shardkv.client_session import ShardSession
+from shardkv.client.api import find_token
+from shardkv.client.session import ShardSession
 from shardkv.protocol import Code, Method, Put, encode_command
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.net.address import parse_address

@@ -25,11 +25,11 @@ from typing import Any
 import trio
 
 import shardkv
-from shardkv.admin import WAS_OLD
+from shardkv.client.in_flight import call_each
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
-from shardkv.in_flight import call_each
+from shardkv.peer.admin import WAS_OLD
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.tools import peer_calls
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged

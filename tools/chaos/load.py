@@ -21,7 +21,7 @@ from typing import Any, TextIO
 import trio
 
 import shardkv
-from shardkv.client import find_token
+from shardkv.client.api import find_token
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient

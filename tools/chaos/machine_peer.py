@@ -12,8 +12,8 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from shardkv.host import Event, PeerHost, PeerSpec, create_peer
-from shardkv.kv_machine import ShardStatus, VersionedMachine
+from shardkv.machine.kv_machine import ShardStatus, VersionedMachine
+from shardkv.peer.host import Event, PeerHost, PeerSpec, create_peer
 from shardkv.protocol import Code, error
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
 from shardkv.store.engine import ReadTxn, WriteTxn

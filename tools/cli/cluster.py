@@ -233,7 +233,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
 
 def _has_failed(row: dict[str, Any], rows: list[dict[str, Any]]) -> bool:
     """Whether this peer makes the exit code 1."""
-    from shardkv.admin import WRITES_LOST
+    from shardkv.peer.admin import WRITES_LOST
 
     return row["state"] in ("dead", "silent") or _too_old(row, rows) or row.get("health", "").startswith(WRITES_LOST)
 

@@ -205,7 +205,7 @@ def place_options(command: F) -> F:
 
 
 def _token(folder: Path | None) -> Token | None:
-    from shardkv.client import find_token
+    from shardkv.client.api import find_token
 
     try:
         return find_token(folder)

@@ -26,7 +26,7 @@ from shardkv.tools.cli.common import (
 )
 
 if TYPE_CHECKING:
-    from shardkv.client import Client, Options
+    from shardkv.client.api import Client, Options
 
 
 DEADLINE_S = 10.0

@@ -21,13 +21,13 @@ from shardkv.tools.cli.data import with_client
 from shardkv.tools.processes import open_process
 
 if TYPE_CHECKING:
-    from shardkv.client import Client
+    from shardkv.client.api import Client
 
 TRY_S = 1.0
 """The shortest time to wait for a lock, unless it is tried only once: the cluster must have time to answer."""
 GRACE = 1 / 12
 """When the lock is lost, the command has this part of the lock's time to end. Then it is killed, just before somebody
-else can get the lock (`shardkv.lock.SURE`)."""
+else can get the lock (`shardkv.client.lock.SURE`)."""
 LOOK_S = 0.02
 """How often to look whether the command has ended."""
 PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGINT, signal.SIGQUIT)

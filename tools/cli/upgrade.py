@@ -45,7 +45,7 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
     Example: shardkv upgrade --dir shardkv-data
     --json: level, changed (false if there was nothing to do).
     """
-    from shardkv.first_format import needs_migration
+    from shardkv.peer.first_format import needs_migration
     from shardkv.raftlog.types import LEVEL
 
     with one_line_errors():

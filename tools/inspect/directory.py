@@ -20,9 +20,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shardkv.config import NSHARDS
-from shardkv.first_format import is_old_peer, refuse_old_peer
-from shardkv.group_machine import GroupMachine, stored_shards
-from shardkv.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
+from shardkv.machine.group_machine import GroupMachine, stored_shards
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
+from shardkv.peer.first_format import is_old_peer, refuse_old_peer
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, SlotReadTxn, read_slot, state_tables
 from shardkv.store.data_file import check_meta_pages, check_structure, online_copy, read_file_sizes, verify_pages

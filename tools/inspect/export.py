@@ -42,7 +42,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any
 
-from shardkv.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
+from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_membership
 from shardkv.raftlog.storage import read_applied, read_base, read_entries
 from shardkv.raftlog.types import EntryKind, Member, Membership

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from shardkv.first_format import is_old_peer, way_on
+from shardkv.peer.first_format import is_old_peer, way_on
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.inspect.commands import DIRECTORY, show
 from shardkv.tools.inspect.reader import ask

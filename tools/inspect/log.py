@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
 from shardkv.config import NSHARDS, shard_of
-from shardkv.group_machine import stored_shards
+from shardkv.machine.group_machine import stored_shards
 from shardkv.protocol import Command, KeyCommand, Put, Transact, decode_command
 from shardkv.raftlog.codec import CodecError, array, loads, unpack_entry
 from shardkv.raftlog.machine import Operation, decode_operations

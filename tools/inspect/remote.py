@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client import find_token
+from shardkv.client.api import find_token
 from shardkv.errors import leaves
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.base import NetworkError, RpcClient

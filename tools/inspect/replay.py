@@ -21,10 +21,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from shardkv import versioned
 from shardkv.config import shard_of
-from shardkv.first_format import is_old_peer
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.peer.first_format import is_old_peer
 from shardkv.protocol import (
     Command,
     Expire,
@@ -51,7 +52,6 @@ from shardkv.raftlog.storage import (
     state_tables,
 )
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.shards import ShardRecord, scope_of
 from shardkv.store.engine import FormatMismatch, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import prefix_stop
@@ -242,7 +242,7 @@ def replay(
 def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     """The state at the wanted index, and its summary. Raises `NotThere` if the index cannot be reached, or is not
     committed and `uncommitted` is false."""
-    from shardkv.exports import kept_exports  # which loads Trio
+    from shardkv.peer.exports import kept_exports  # which loads Trio
 
     here = reach(peer)
     index = _index(target, here)

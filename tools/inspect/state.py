@@ -14,9 +14,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from shardkv import versioned
 from shardkv.config import shard_of
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.reasons import worded
+from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.protocol import MAX_KEY_BYTES, decode_reply
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
@@ -33,8 +35,6 @@ from shardkv.raftlog.storage import (
     read_time,
 )
 from shardkv.raftlog.types import FIRST_LEVEL, Entry, EntryKind, LogId
-from shardkv.reasons import worded
-from shardkv.shards import ShardRecord, State, scope_of
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64

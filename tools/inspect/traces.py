@@ -21,9 +21,10 @@ from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 
-from shardkv import versioned
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change, unpack_config, unpack_past
+from shardkv.machine import versioned
+from shardkv.machine.shards import scope_of
 from shardkv.protocol import (
     DeleteShard,
     Expire,
@@ -40,7 +41,6 @@ from shardkv.raftlog.codec import CodecError, array, loads, pack_membership, unp
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.storage import read_base, read_journal
 from shardkv.raftlog.types import Entry, EntryKind, Membership
-from shardkv.shards import scope_of
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect import info
 from shardkv.tools.inspect.directory import OpenPeer, open_log

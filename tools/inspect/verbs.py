@@ -10,7 +10,7 @@ If the function raises, the last line is {error, exit}: `exit` is 3 if there is 
 wrong. A damaged file may also kill the process: `reader`, which starts it, expects that.
 
 A running peer starts this process with `--viewer` before the verb, for a caller without access to the files
-(PEER_VIEW in `shardkv.admin`). Then it answers only verbs that read, and runs at a lower priority.
+(PEER_VIEW in `shardkv.peer.admin`). Then it answers only verbs that read, and runs at a lower priority.
 """
 
 from __future__ import annotations

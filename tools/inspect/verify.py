@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from shardkv import versioned
-from shardkv.group_machine import GroupMachine, stored_shards
+from shardkv.machine import versioned
+from shardkv.machine.group_machine import GroupMachine, stored_shards
+from shardkv.machine.shards import scope_of
 from shardkv.protocol import MAX_KEY_BYTES
 from shardkv.raftlog.codec import CodecError, loads, unpack_entry
 from shardkv.raftlog.sessions import counters, tally
@@ -30,7 +31,6 @@ from shardkv.raftlog.storage import (
     read_journal,
 )
 from shardkv.raftlog.types import ZERO, HardState, LogId
-from shardkv.shards import scope_of
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop

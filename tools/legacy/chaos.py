@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
-from shardkv.client import find_token
+from shardkv.client.api import find_token
 from shardkv.raftlog.net import tcp_client
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools import cluster

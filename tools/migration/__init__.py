@@ -29,7 +29,7 @@ from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 
-from shardkv.first_format import WORK, is_old_peer, needs_migration
+from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
 from shardkv.raftlog.net.address import address_text
 from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
 from shardkv.tools.cluster import ClusterError, LocalCluster, Tell

@@ -12,9 +12,10 @@ from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler import config_store
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.service import create_controller
-from shardkv.group_machine import GroupMachine
-from shardkv.host import create_peer
-from shardkv.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
+from shardkv.machine.versioned import Contents, encode_row
+from shardkv.peer.host import create_peer
 from shardkv.protocol import EMPTY_SUMMARY, Code, Install
 from shardkv.raftlog import storage
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -30,7 +31,6 @@ from shardkv.tools.settings import (
     Manifest,
     PeerSettings,
 )
-from shardkv.versioned import Contents, encode_row
 
 BATCH_BYTES = 4 << 20
 """About so much is written to a peer in one transaction."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.controller import server_names
-from shardkv.first_format import state_tables_of
+from shardkv.peer.first_format import state_tables_of
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
 from shardkv.raftlog.machine import decode_operations

@@ -10,6 +10,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from shardkv.config import NOBODY
+from shardkv.machine.versioned import HASH_MODULUS, row_hash
 from shardkv.raftlog.codec import CodecError, array, loads
 from shardkv.raftlog.machine import Operation
 from shardkv.store.engine import ReadTxn, StoreError
@@ -18,7 +19,6 @@ from shardkv.tools.cluster import ClusterError
 from shardkv.tools.settings import (
     MAX_SHARDS,
 )
-from shardkv.versioned import HASH_MODULUS, row_hash
 
 Row = tuple[bytes, bytes]
 """A key, and its version and value as they are stored. Both releases store them alike, and hash them alike."""

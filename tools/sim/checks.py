@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import trio
 
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.invariants import GroupWitness, check
 from shardkv.raftlog.machine import AppliedAt, StateMachine, decode_operations

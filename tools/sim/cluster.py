@@ -14,16 +14,18 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from shardkv.client import Client, make_client, make_group_client
+from shardkv.client.api import Client, make_client, make_group_client
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import Router, Routing
 from shardkv.config import NSHARDS, ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import RemoteStore
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.service import ControllerService
-from shardkv.group_caller import GroupCaller
-from shardkv.group_machine import GroupMachine
-from shardkv.kv_machine import KvMachine
-from shardkv.kvsrv import KvServer
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.server import Gate, GroupServer
 from shardkv.protocol import MAX_PAGE_BYTES
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import RpcClient
@@ -31,8 +33,6 @@ from shardkv.raftlog.net.sim import SimHost
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL
-from shardkv.router import Router, Routing
-from shardkv.server import Gate, GroupServer
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.group import SimGroup, SimPeer, needs_of, server_name

@@ -9,10 +9,11 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.admin import answer_upgrade, levels_of
 from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
 from shardkv.errors import leaves
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.admin import answer_upgrade, levels_of
+from shardkv.peer.server import Gate, GroupServer
 from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
@@ -28,7 +29,6 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.storage import LOG_TABLES, StateLost, fill_log, fill_log_recovering, fill_state, state_tables
 from shardkv.raftlog.types import LEVEL, InitialState, LogId, Member, Membership
-from shardkv.server import Gate, GroupServer
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cuts import Hosts

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client import Client
+from shardkv.client.api import Client
 from shardkv.config import MAX_NUM
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.protocol import (

@@ -16,8 +16,8 @@ import trio
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller, server_names
 from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
-from shardkv.kv_machine import VersionedMachine
-from shardkv.shards import State
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger

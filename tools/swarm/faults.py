@@ -17,12 +17,12 @@ import trio
 
 from shardkv.ctrler.service import read_routing
 from shardkv.errors import KvError
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import Mode
-from shardkv.shards import State
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, between

@@ -12,15 +12,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from shardkv import versioned
-from shardkv.group_machine import GroupMachine
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine import versioned
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State, scope_of
 from shardkv.protocol import Code, Delete, Expire, Freeze, Install, InstallChunk, Put, Transact, decode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.types import LogId
-from shardkv.shards import State, scope_of
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 

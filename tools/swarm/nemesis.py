@@ -13,9 +13,9 @@ from random import Random
 
 import trio
 
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
 from shardkv.raftlog.node import Node
-from shardkv.shards import State
 from shardkv.store.engine import StoreError
 from shardkv.tools.cuts import Link
 from shardkv.tools.sim.cluster import SimCluster

@@ -13,15 +13,15 @@ from random import Random
 
 import trio
 
-from shardkv.client import Client, make_client
-from shardkv.client_watch import SILENT_S, STEP_S
+from shardkv.client.api import Client, make_client
+from shardkv.client.group_caller import FIRST_LATE_S
+from shardkv.client.in_flight import call_each
+from shardkv.client.watch import SILENT_S, STEP_S
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Maybe
-from shardkv.group_caller import FIRST_LATE_S
-from shardkv.in_flight import call_each
-from shardkv.kv_machine import VersionedMachine
-from shardkv.shards import State
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import sub_rng
 from shardkv.tools.swarm.nemesis import Nemesis

@@ -11,9 +11,9 @@ from random import Random
 import trio
 
 from shardkv import txn
-from shardkv.client import Client
+from shardkv.client.api import Client
+from shardkv.client.lock import Lock
 from shardkv.errors import KvError, Maybe
-from shardkv.lock import Lock
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.watchers_and_holders import Holders, Watcher, flood, replace_item, require
 

@@ -23,12 +23,12 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import KvError, leaves
-from shardkv.kv_machine import VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.sim import RELIABLE, SimHost
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
-from shardkv.shards import State
 from shardkv.store.engine import StoreError
 from shardkv.tools.checker.history import History, Op
 from shardkv.tools.checker.linearizability import HistoryBroken, Verdict

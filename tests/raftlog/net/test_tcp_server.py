@@ -16,7 +16,7 @@ import pytest
 import trio
 import trio.testing
 
-from shardkv.client import make_group_client
+from shardkv.client.api import make_group_client
 from shardkv.errors import Refused
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.messages import Heartbeat

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import SlotEngine
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.commands import inspect

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shardkv.group_machine import GroupMachine
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Command, Put, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import encode_operations, plain

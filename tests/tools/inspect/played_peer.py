@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.config import shard_of
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Delete, Freeze, Install, Put, encode_command, summary_without_source
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, plain

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from shardkv import versioned
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import config_key, pack_past
-from shardkv.kv_machine import KvMachine
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.raftlog.storage import LOG_TABLES, read_hard, state_tables, write_hard
 from shardkv.raftlog.types import LogId
-from shardkv.shards import ShardRecord, State, scope_of
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
 from tests.tools.inspect.helpers import run

@@ -19,7 +19,7 @@ from shardkv.ctrler.config_store import (
     pack_config,
     pack_past,
 )
-from shardkv.kv_machine import KvMachine, kvsrv_tables
+from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.protocol import (
     EMPTY_SUMMARY,
     Command,

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, fill_log, fill_state, write_applied
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine

@@ -10,7 +10,7 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
-from shardkv.exports import kept_exports
+from shardkv.peer.exports import kept_exports
 from shardkv.tools.cluster import Layout
 from shardkv.tools.inspect.commands import inspect
 from tests.tools.test_crash import clients, running

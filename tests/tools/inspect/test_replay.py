@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.versioned import ROWS
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, index_key, read_applied, write_applied, write_intent
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -19,7 +20,6 @@ from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.export import export_peer
 from shardkv.tools.inspect.reader import findings
 from shardkv.tools.inspect.replay import Target, replayed
-from shardkv.versioned import ROWS
 from tests.tools.inspect.helpers import change, run
 from tests.tools.inspect.made import MEMBERS, Made
 from tests.tools.inspect.played_peer import TABLES, Past, make_past

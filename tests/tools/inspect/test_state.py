@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from shardkv.config import shard_of
-from shardkv.kv_machine import KvMachine, kvsrv_tables
+from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
+from shardkv.machine.versioned import encode_row
 from shardkv.protocol import InstallChunk, Put, encode_command, encode_entries
 from shardkv.raftlog.machine import AppliedAt, Operation, encode_operations, plain
 from shardkv.raftlog.sessions import apply_operation
@@ -21,7 +22,6 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect import state
 from shardkv.tools.inspect.directory import open_peer
-from shardkv.versioned import encode_row
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command
 from tests.tools.inspect.played_peer import CLIENTS, KEYS, SHARDS, TABLES, Past, freeze, make_past

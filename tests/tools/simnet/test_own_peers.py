@@ -12,13 +12,13 @@ import pytest
 import trio
 
 import shardkv
-from shardkv import host as peer_host
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.service import run_controller
-from shardkv.group_machine import GroupMachine
-from shardkv.host import PeerSpec, run_peer
-from shardkv.kv_machine import KvMachine
-from shardkv.peer_disk import PeerDisk
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer import host as peer_host
+from shardkv.peer.disk import PeerDisk
+from shardkv.peer.host import PeerSpec, run_peer
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tls import Certificate

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.group_machine import GroupMachine
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Delete, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.tools.swarm.ledger import wrong_contents

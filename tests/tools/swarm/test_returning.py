@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.client import make_group_client
-from shardkv.kv_machine import KvMachine
+from shardkv.client.api import make_group_client
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog import leadership
 from shardkv.raftlog.messages import SnapshotSpace
 from shardkv.raftlog.snapshot import SnapshotReceiver

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.kv_machine import KvMachine
+from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.machine import Operation

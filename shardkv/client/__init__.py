@@ -1,0 +1,39 @@
+"""The client. It knows the protocol, and nothing of how peers keep their state.
+
+group_caller, controller_caller    calls to one group, until the deadline
+router                             which group serves a shard
+session, compare                   writes that take effect once
+in_flight                          how much may be on its way at a time
+watch, lock                        watches and locks
+background                         a Trio loop for clients on asyncio and in threads
+api                                `connect`, `Client` and what they return
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from shardkv.client.api import Client as Client
+    from shardkv.client.api import Options as Options
+    from shardkv.client.api import Row as Row
+    from shardkv.client.api import Scan as Scan
+    from shardkv.client.api import SyncClient as SyncClient
+    from shardkv.client.api import SyncScan as SyncScan
+    from shardkv.client.api import SyncWatch as SyncWatch
+    from shardkv.client.api import Versioned as Versioned
+    from shardkv.client.api import connect as connect
+    from shardkv.client.api import connect_sync as connect_sync
+
+_NAMES = (
+    *("Client", "Options", "Row", "Scan", "SyncClient", "SyncScan", "SyncWatch", "Versioned"),
+    *("connect", "connect_sync"),
+)
+
+
+def __getattr__(name: str) -> Any:
+    """Load `api` when one of its names is first used. A peer needs only the callers."""
+    if name not in _NAMES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module("shardkv.client.api"), name)

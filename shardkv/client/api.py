@@ -1,0 +1,909 @@
+"""The client of a cluster: `connect` on Trio and asyncio, `connect_sync` in scripts and threads.
+
+All operations are methods of `Client`. Their work runs on Trio. If the caller is on asyncio or in a plain thread, the
+work runs in a background thread (`shardkv.client.background`), and the caller waits for it.
+
+**The guarantees**:
+
+* Reads return the latest acknowledged value (they are linearizable).
+* A write takes effect once, as long as its session lives. If its outcome is unknown, the call raises `Maybe`.
+* `scan` reads each shard page by page. Each page is up to date, but pages are read at different times.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import tomllib
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from copy import copy
+from dataclasses import replace
+from functools import partial, wraps
+from pathlib import Path
+from random import Random, SystemRandom
+from types import TracebackType
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+)
+
+import trio
+
+from shardkv import txn
+from shardkv.arguments import key_bytes, row_limit, ttl_ms, value_bytes, version_number
+from shardkv.client.background import Background, loop
+from shardkv.client.compare import compared_keys, write_compared
+from shardkv.client.controller_caller import ControllerCaller
+from shardkv.client.group_caller import GroupCaller, after_a_lost_reply
+from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.lock import Lock, SyncLock
+from shardkv.client.router import QUERY, GroupFinder, Router, Routing, SingleGroupRouter, decode_routing
+from shardkv.client.session import ClientSession, Write, encoded, result_of
+from shardkv.client.watch import Change, Lookouts, Watch
+from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.protocol import (
+    MAX_PAGE_BYTES,
+    MAX_PAGE_ROWS,
+    Check,
+    Code,
+    Delete,
+    GetStep,
+    KeyCommand,
+    Method,
+    Put,
+    Reply,
+    SetStep,
+    Step,
+    Transact,
+    rows_of,
+)
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tls import caller_context
+from shardkv.store.records import prefix_stop
+from shardkv.txn import TxnResult
+
+# --- one client ------------------------------------------------------------------------------------------------------
+
+DEADLINE_S = 10.0
+"""The default deadline of a call, in seconds."""
+
+RELEASE_S = 1.0
+"""How long a client that closes may wait for its groups to drop the values in its last replies."""
+
+_DEFAULT: Any = object()
+_NONE: Any = object()
+K = TypeVar("K", bound=str | bytes)
+A = TypeVar("A")
+P = ParamSpec("P")
+T = TypeVar("T")
+Default = TypeVar("Default")
+
+
+class Versioned(NamedTuple):
+    """A value and its version."""
+
+    value: bytes
+    version: int
+
+
+class Row(NamedTuple):
+    """A key with its value and version, as a scan returns it."""
+
+    key: bytes
+    value: bytes
+    version: int
+
+
+class Runner(Protocol):
+    """Runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio or in a
+    thread."""
+
+    def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
+
+
+def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
+    """The `Runner` for callers that are in this loop themselves."""
+    return work()
+
+
+class Client:
+    """Get, put, delete and scan, from any number of tasks at once. Use `shardkv.connect` to make one.
+
+    Each call can have a deadline in seconds; None means that it waits for ever. A key is a str or bytes of at most
+    400 bytes, a value is bytes of at most 1 MiB. A longer one raises `Refused`, another type raises `TypeError`. The
+    arguments of a call are all checked before it sends anything.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        *,
+        deadline_s: float | None = DEADLINE_S,
+        sessions: bool = True,
+        resend: bool = False,
+    ) -> None:
+        self._router = router
+        # The public methods check their arguments in the caller's thread. `_run` then does the work on Trio.
+        self._run: Runner = run_here
+        self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
+        """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
+        self.deadline_s = deadline_s
+        self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
+        self._session = ClientSession(router.rng) if sessions else None
+        self._resend = resend
+        self._is_urgent = False
+        self._lookouts = Lookouts()
+
+    def here(self) -> Client:
+        """The same client, for tasks that run in its own loop. Their calls do not wait behind the program's: a lock must be
+        renewed in time, however many writes wait."""
+        client = copy(self)
+        client._is_urgent = True
+        client._run = run_here
+        return client
+
+    @property
+    def requests_sent(self) -> int:
+        """How many requests this client has sent."""
+        return self._router.rpc.requests_sent
+
+    def _deadline(self, given: Any) -> float | None:
+        return self.deadline_s if given is _DEFAULT else given
+
+    # --- one key -----------------------------------------------------------------------------------------------------
+
+    async def get(
+        self, key: str | bytes, *, default: Default = _NONE, deadline_s: float | None = _DEFAULT
+    ) -> Versioned | Default:
+        """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
+        no default. Raises `Unavailable` at the deadline."""
+        raw = key_bytes(key)
+        found = False if self.look is None else self.look(raw)
+        if found is False:
+            found = await self._run(lambda: self._get(raw, deadline_s))
+        if found is not None:
+            return found
+        if default is _NONE:
+            raise NoKey(f"no such key: {key!r}")
+        return default
+
+    async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None:
+        reply = await self._read(Method.GET, [raw], raw, deadline_s)
+        if reply.code is Code.NO_KEY:
+            return None
+        result_of(reply, uncertain=False)
+        return Versioned(reply.fields[0], reply.fields[1])
+
+    async def put(
+        self,
+        key: str | bytes,
+        value: bytes,
+        version: int | None = None,
+        *,
+        ttl: float | None = None,
+        lock: Lock | SyncLock | None = None,
+        deadline_s: float | None = _DEFAULT,
+    ) -> int:
+        """Store a value. Returns its version. With a `version`, the key must have it; 0 means that the key must be
+        missing. With a `ttl`, the key expires after so many seconds; without, it does not expire. With a `lock`, this client
+        must hold it, otherwise this raises `LockLost`. The lock must be in the same shard: give both names the same part in
+        braces.
+
+        Raises `VersionMismatch` or `NoKey` if the key has another version or is missing, `Unavailable` if nothing was
+        written, and `Maybe` if the outcome is unknown.
+        """
+        command = Put(key_bytes(key), value_bytes(value), version_number(version))
+        if ttl is None and lock is None:
+            return int(await self._run(lambda: self._write(command, deadline_s)))
+        raw, checks = command.key, [] if command.version is None else [Check(command.key, command.version)]
+        if lock is not None:
+            checks.append(lock.held)
+        step = SetStep(raw, command.value, ttl_ms(ttl))
+        checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
+        held, *found = await self._run(lambda: self._write(checked, deadline_s))
+        if held:
+            return int(found[0])
+        if lock is not None:
+            row, *found = found
+            if row is None or row[1] != checks[-1].version:
+                raise LockLost(f"the lock {checks[-1].key!r:.60} was lost")
+        if found[0] is None:
+            raise NoKey(f"no such key: {key!r}")
+        raise VersionMismatch(found[0][1])
+
+    async def delete(self, key: str | bytes, version: int | None = None, *, deadline_s: float | None = _DEFAULT) -> int:
+        """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
+        again, it gets a greater version. Raises the same errors as `put`."""
+        command = Delete(key_bytes(key), version_number(version))
+        return int(await self._run(lambda: self._write(command, deadline_s)))
+
+    async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _DEFAULT) -> int:
+        """Add to a number, and return the new one. It is stored as decimal text. A missing key counts as 0. Raises
+        `NotANumber` if the key has another value, `Unavailable` if nothing was written, and `Maybe` if the outcome is
+        unknown."""
+        return int((await self.txn(txn.add(key, amount), deadline_s=deadline_s)).results[0])
+
+    async def append(self, key: str | bytes, value: bytes, *, deadline_s: float | None = _DEFAULT) -> int:
+        """Add bytes at the end of a value, and return its new length. A missing key counts as empty."""
+        return int((await self.txn(txn.append(key, value), deadline_s=deadline_s)).results[0])
+
+    async def get_and_put(
+        self, key: str | bytes, value: bytes, *, ttl: float | None = None, deadline_s: float | None = _DEFAULT
+    ) -> Versioned | None:
+        """Store a value, and return the one that it replaces; None if the key was missing."""
+        done = await self.txn(txn.get(key), txn.put(key, value, ttl=ttl), deadline_s=deadline_s)
+        found: Versioned | None = done.results[0]
+        return found
+
+    async def get_and_delete(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> Versioned | None:
+        """Delete a key, and return what it had; None if it was missing."""
+        done = await self.txn(txn.get(key), txn.delete(key), deadline_s=deadline_s)
+        found: Versioned | None = done.results[0]
+        return found
+
+    async def expire(self, key: str | bytes, ttl: float | None, *, deadline_s: float | None = _DEFAULT) -> bool:
+        """Let a key expire after so many seconds; None means never. Its version stays the same. Returns whether the key
+        exists."""
+        return bool((await self.txn(txn.expire(key, ttl), deadline_s=deadline_s)).results[0])
+
+    async def ttl(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> float | None:
+        """How many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
+        raw = key_bytes(key)
+        reply = await self._run(lambda: self._read(Method.TTL, [raw], raw, deadline_s))
+        left_ms = result_of(reply, uncertain=False)
+        return None if left_ms is None else left_ms / 1000
+
+    async def txn(
+        self,
+        *steps: Step,
+        when: Iterable[Check] = (),
+        otherwise: Iterable[Step] = (),
+        deadline_s: float | None = _DEFAULT,
+    ) -> TxnResult:
+        """Do all steps at once, or none. `shardkv.txn` makes them. With `when`, only if all these checks hold; if not, do
+        the steps in `otherwise`. The result is true if the checks held.
+
+        All keys must be in one shard, otherwise this raises `SeveralShards`. Raises `NotANumber` if a step adds to a value
+        that is not a number, `Unavailable` if nothing was written, and `Maybe` if the outcome is unknown.
+        """
+        command = Transact(tuple(when), steps, tuple(otherwise))
+        if not (command.checks or command.steps or command.otherwise):
+            return txn.TxnResult(True, [])
+        held, *found = await self._run(lambda: self._write(command, deadline_s))
+        done = command.steps if held else command.otherwise
+        return txn.TxnResult(held, [_step_result(step, result) for step, result in zip(done, found, strict=True)])
+
+    async def _read(
+        self,
+        method: Method,
+        args: list[Any],
+        of: bytes | int,
+        deadline_s: Any = _DEFAULT,
+        *,
+        ask_again_s: float | None = None,
+    ) -> Reply:
+        """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
+        says when to repeat the request."""
+        limit = self._deadline(deadline_s)
+        finder = GroupFinder(self._router, of)
+        with trio.move_on_after(float("inf") if limit is None else limit):
+            await finder.start()
+            return await finder.read(method, args, ask_again_s, urgent=self._is_urgent)
+        raise Unavailable(finder.timeout_text(limit))
+
+    async def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Any:
+        """Do one write. The deadline covers everything: to find the group, to wait for a free place in the session,
+        and all attempts."""
+        limit = self._deadline(deadline_s)
+        finder = GroupFinder(self._router, command.key)
+        try:
+            data = encoded(command)
+        except Refused:
+            if not isinstance(command, Transact) or not compared_keys(command):
+                raise
+            return await write_compared(command, self._get, self._write, limit)
+        write, answered = None, False
+        try:
+            with trio.move_on_after(float("inf") if limit is None else limit):
+                shard = await finder.start()
+                session = None if self._session is None else self._session.of(shard)
+                if session is not None:
+                    await session.enter(finder, urgent=self._is_urgent)
+                write = Write(command, data, session, self._resend)
+                while True:
+                    group = await finder.group()
+                    if group.is_crowded and not self._is_urgent:
+                        await group.wait_turn(in_session=session is not None)
+                    reply = await write.attempt(group)
+                    if reply is None:
+                        await finder.silent(group)
+                    elif reply.code is Code.WRONG_GROUP:
+                        await finder.refused(reply)
+                    else:
+                        finder.served(group)
+                        answered = True
+                        return write.finish(reply)
+            uncertain = write is not None and write.uncertain
+            raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
+        except Refused as refused:
+            if write is not None and write.uncertain and not answered:
+                raise after_a_lost_reply(refused) from refused
+            raise
+        finally:
+            if write is not None:
+                write.end()
+
+    async def _release_values(self) -> None:
+        """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
+        before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
+        with trio.move_on_after(RELEASE_S):
+            await call_each(self._kept_values(), lambda key: self._write(Transact((Check(key),), ()), None))
+
+    def _kept_values(self) -> list[bytes]:
+        return [] if self._session is None else self._session.kept_values()
+
+    # --- many keys ---------------------------------------------------------------------------------------------------
+
+    async def get_many(self, keys: Iterable[K], *, deadline_s: float | None = _DEFAULT) -> dict[K, Versioned | KvError]:
+        """Read many keys. For each key, returns its value and version, or the `KvError` that `get` would raise.
+
+        Other clients may write between the reads. Each key has its own deadline, which starts when its request is
+        sent.
+        """
+        wanted, limit = {key: key_bytes(key) for key in keys}, self._deadline(deadline_s)
+
+        async def one(key: K) -> Versioned | KvError:
+            in_flight = self._in_flight[self._router.owner(wanted[key])]
+            found = await in_flight.use(None, lambda: self._get(wanted[key], limit), limit)
+            if found is None:
+                return NoKey(f"no such key: {key!r}")
+            in_flight.learn_size(len(found.value))
+            return found
+
+        return await self._run(lambda: call_each(wanted, one))
+
+    async def put_many(
+        self, values: Mapping[K, bytes], *, deadline_s: float | None = _DEFAULT
+    ) -> dict[K, int | KvError]:
+        """Store many values, each without a condition. For each key, returns its new version, or the `KvError` that
+        `put` would raise. The deadlines are as in `get_many`."""
+        commands = {key: Put(key_bytes(key), value_bytes(value), None) for key, value in values.items()}
+        limit = self._deadline(deadline_s)
+
+        async def one(key: K) -> int:
+            command = commands[key]
+            in_flight = self._in_flight[self._router.owner(command.key)]
+            return int(await in_flight.use(len(command.value), lambda: self._write(command, limit), limit))
+
+        return await self._run(lambda: call_each(commands, one))
+
+    def scan(
+        self,
+        *,
+        prefix: str | bytes | None = None,
+        start: str | bytes = b"",
+        stop: str | bytes | None = None,
+        limit: int | None = None,
+        deadline_s: float | None = _DEFAULT,
+    ) -> Scan:
+        """Read keys in order: `async for row in kv.scan(prefix="a")`. Each row has a key, a value and a version.
+
+        Returns all keys, or those that begin with `prefix`, or those with start <= key < stop, but at most `limit`.
+        The deadline is for each page. `TypeError` if a prefix is combined with `start` or `stop`.
+        """
+        most = row_limit(limit)
+        if prefix is None:
+            low, high = key_bytes(start), None if stop is None else key_bytes(stop)
+        elif start or stop is not None:
+            raise TypeError("a scan takes a prefix, or a start and a stop, not both")
+        else:
+            low = key_bytes(prefix)
+            high = prefix_stop(low)
+        return Scan(self, low, high, most, deadline_s)
+
+    def lock(self, name: str | bytes, ttl: float, *, deadline_s: float | None = None) -> Lock:
+        """A lock that only one client holds at a time: `async with kv.lock("nightly", ttl=30) as lock`. It renews itself. If
+        this client ends without releasing it, it is free after `ttl` seconds. Entering the block waits until the lock is
+        free, by default without a deadline. At the deadline it raises `LockHeld` if somebody else has the lock, and a plain
+        `Unavailable` if the servers do not answer. A deadline of 0 tries once."""
+        return Lock(self, name, ttl, deadline_s)
+
+    def watch(self, key: str | bytes | None = None, *, prefix: str | bytes | None = None, after: str = "") -> Watch:
+        """Follow the changes of a key, or of all keys that begin with `prefix`: `async for change in kv.watch("job")`.
+        First comes the present state of the keys that exist, then every change, without an end. Each `Change` has a key, a
+        value (None if the key was removed) and a version. If a key changes often, some of its states are left out, but
+        never the newest.
+
+        With `after`, the `Watch.position` of an earlier watch of the same keys, it continues there. `TypeError` unless
+        there is either a key or a prefix.
+        """
+        if (key is None) == (prefix is None):
+            raise TypeError("a watch takes a key or a prefix")
+        exact = key is not None
+        return Watch(self, key_bytes(key if exact else prefix), exact, after)
+
+    async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
+        """How many shards there are. Raises `Unavailable` if the controllers do not reply before the deadline."""
+        limit = self._deadline(deadline_s)
+        with trio.move_on_after(float("inf") if limit is None else limit):
+            return len((await self._router.config()).shards)
+        raise Unavailable(GroupFinder(self._router, 0).timeout_text(limit))
+
+    async def _page(
+        self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT
+    ) -> tuple[list[Row], bytes | None]:
+        """One page of one shard: its rows, and where the next page begins; None after the last page."""
+        args = [shard, start, stop, limit, MAX_PAGE_BYTES]
+        in_flight = self._in_flight[self._router.owner(shard)]
+        seconds = self._deadline(deadline_s)
+        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
+        result_of(reply, uncertain=False)
+        found = list(rows_of(reply.fields[0]))
+        rows = [Row(key, value, version) for key, value, version in found if value is not None]
+        in_flight.learn_size(sum(len(row.key) + len(row.value) for row in rows))
+        return rows, found[-1][0] + b"\0" if reply.fields[1] else None
+
+    async def _old_page(
+        self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any
+    ) -> tuple[list[Row], bool]:
+        """`page` of the first release: the rows, and whether more follow."""
+        rows, after = await self._page(shard, start, stop, limit, deadline_s)
+        while after is not None and not rows:  # they have expired
+            rows, after = await self._page(shard, after, stop, limit, deadline_s)
+        return rows, after is not None
+
+    if not TYPE_CHECKING:  # hidden from `dir`, the API pages and type checkers
+
+        def __getattr__(self, name: str) -> Any:
+            return object.__getattribute__(self, "_old_page" if name == "page" else name)
+
+
+class Scan:
+    """The rows of a range of keys, in order. Reads one page per shard at a time, and keeps nothing open in between.
+    After an error or a cancelled step, iterate again: it continues with the missing page.
+
+    Invariant: each shard that may have more rows is in one of two places. If its page has rows left, it is in `_heap`
+    with its next key. Otherwise it is in `_wanted` with the first key of its next page.
+    """
+
+    def __init__(self, client: Client, start: bytes, stop: bytes | None, limit: int | None, deadline_s: Any) -> None:
+        self._client = client
+        self._start = start
+        self._stop = stop
+        self._left = limit
+        self._page_rows = MAX_PAGE_ROWS
+        """The most rows to ask for at a time."""
+        self._deadline = deadline_s
+        self._rows: deque[Row] = deque()
+        """The next rows. They stay here if the step that read them is cancelled."""
+        self._merging = trio.Lock()
+        self._heap: list[tuple[bytes, int]] = []
+        self._pages: dict[int, list[Row]] = {}
+        self._after: dict[int, bytes | None] = {}
+        """Where the next page of a shard begins; None after the last page."""
+        self._wanted: dict[int, bytes] | None = None
+
+    def __aiter__(self) -> Scan:
+        return self
+
+    async def __anext__(self) -> Row:
+        if not self._rows:
+            await self._client._run(self._merge)
+        if not self._rows:
+            raise StopAsyncIteration
+        return self._rows.popleft()
+
+    async def _merge(self) -> None:
+        """Collect the next rows, until a shard needs its next page. The lock is for clients in the background: a
+        cancelled step may still be running there when the next one begins."""
+        async with self._merging:
+            if self._rows or self._left == 0:
+                return
+            if self._wanted is None:
+                self._wanted = dict.fromkeys(range(await self._client._shards(self._deadline)), self._start)
+            if self._wanted:
+                await self._fill(self._wanted)
+            rows: list[Row] = []
+            while self._heap and not self._wanted and len(rows) < self._page_rows and len(rows) != self._left:
+                rows.append(self._pop(self._wanted))
+            if self._left is not None:
+                self._left -= len(rows)
+            self._rows.extend(rows)
+
+    def _pop(self, wanted: dict[int, bytes]) -> Row:
+        """Take the next row. If it was the last one of its page and the shard has more, ask for the next page."""
+        _, shard = heapq.heappop(self._heap)
+        page = self._pages[shard]
+        row = page.pop()
+        if page:
+            heapq.heappush(self._heap, (page[-1].key, shard))
+        elif (after := self._after.pop(shard)) is not None:
+            wanted[shard] = after
+        return row
+
+    async def _fill(self, wanted: dict[int, bytes]) -> None:
+        """Read the pages that are wanted. If reading one fails, it stays wanted."""
+
+        async def one(shard: int) -> None:
+            limit = min(self._left or self._page_rows, self._page_rows)
+            rows: list[Row] = []
+            after: bytes | None = wanted[shard]
+            while after is not None and not rows:  # all rows of a page may have expired
+                rows, after = await self._client._page(shard, after, self._stop, limit, self._deadline)
+            del wanted[shard]
+            if rows:
+                self._pages[shard] = rows[::-1]
+                self._after[shard] = after
+                heapq.heappush(self._heap, (rows[0].key, shard))
+
+        for failed in (await call_each(list(wanted), one)).values():
+            if isinstance(failed, KvError):
+                raise failed
+
+
+def _step_result(step: Step, result: Any) -> Any:
+    return None if result is None else Versioned(*result[:2]) if isinstance(step, GetStep) else result
+
+
+# --- connecting ------------------------------------------------------------------------------------------------------
+
+Where = str | os.PathLike[str] | Sequence[str]
+"""A cluster: the "host:port" of a controller, a list of several, or the cluster's directory, which contains
+`cluster.toml`."""
+
+
+class Options(TypedDict, total=False):
+    """The options of a client. All may be left out."""
+
+    deadline_s: float | None
+    """How long a call may take, in seconds, unless the call has its own deadline. The default is 10. None means for
+    ever."""
+    token: str
+    """The token that this client proves to the servers. It decides what the client may do. By default it is the variable
+    SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`, SHARDKV_DIR or
+    `shardkv-data`."""
+    ca: str | os.PathLike[str] | None
+    """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only servers
+    whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory.
+    With "" the client accepts any certificate."""
+    cluster: bytes
+    """The cluster's id. The client then refuses to talk to any other cluster that listens at the same addresses."""
+    sessions: bool
+    """If False, the servers do not have to remember this client. But a write whose reply is lost is not sent again,
+    and raises `Maybe`."""
+    resend: bool
+    """Only with `sessions=False`. After a lost reply, a put with a version is sent again, as the labs' clerk does it.
+    It raises `Maybe` only if the key has another version by then. Use this only if nobody deletes keys: a deleted key
+    gets the same versions again."""
+    routes: Mapping[str, str] | None
+    """Other addresses to dial: the client dials `routes[address]` instead of `address`."""
+
+
+def make_client(
+    rpc: RpcClient,
+    controllers: Sequence[str],
+    rng: Random,
+    *,
+    deadline_s: float | None = DEADLINE_S,
+    sessions: bool = True,
+    resend: bool = False,
+) -> Client:
+    """A client over any network. `controllers` are the addresses of some controllers. For the rest see `Options`."""
+    control = ControllerCaller(rpc, controllers, rng=rng)
+
+    async def query() -> Routing:
+        reply = await control.call(QUERY, [None], deadline_s=None)
+        if reply[0] != Code.OK:
+            raise Refused(f"the controllers refused a query: {reply!r:.100}")
+        try:
+            return decode_routing(reply[1:])
+        except CodecError as error:
+            raise Refused(f"the controllers replied in another format: {error}") from error
+
+    router = Router(rpc, query, rng, lambda: control.why)
+    control.peers = router.peers
+    return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
+
+
+def make_group_client(
+    rpc: RpcClient,
+    addresses: Sequence[str],
+    rng: Random,
+    *,
+    gid: int = 0,
+    deadline_s: float | None = DEADLINE_S,
+    sessions: bool = True,
+    resend: bool = False,
+) -> Client:
+    """A client of a single group that is not sharded: a kvsrv or a kvraft."""
+    router = SingleGroupRouter(GroupCaller(rpc, gid, addresses, rng=rng), rng)
+    return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
+
+
+TOKEN_FILE = "admin.token"
+"""The file in a cluster's directory with the operator's token, or any other token of the cluster."""
+CA_FILE = "ca.crt"
+
+
+def find_token(
+    folder: Path | None = None, text: str | None = None, ca: str | os.PathLike[str] | None = None
+) -> Token | None:
+    """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
+    cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
+    folder = folder or Path(os.environ.get("SHARDKV_DIR", "shardkv-data"))
+    if text is not None:
+        token = Token.parse(text) if text else None
+    elif text := os.environ.get("SHARDKV_TOKEN"):
+        try:
+            token = Token.parse(text)
+        except ValueError as error:
+            raise ValueError(f"SHARDKV_TOKEN: {error}") from None
+    else:
+        try:
+            token = Token.parse((folder / TOKEN_FILE).read_text(encoding="ascii"))
+        except (OSError, UnicodeDecodeError):
+            token = None
+    if ca is None:
+        ca = os.environ.get("SHARDKV_CA") or (folder / CA_FILE if os.path.lexists(folder / CA_FILE) else "")
+    if token is None or not ca:
+        return token
+    caller_context(path := Path(ca).absolute())
+    return replace(token, ca=path)
+
+
+def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
+    """The addresses of the controllers, and the options, with what the cluster's directory says. Raises `ValueError`."""
+    folder = None
+    addresses = (where,) if isinstance(where, str) else where
+    try:
+        if isinstance(addresses, os.PathLike):
+            raise ValueError("a path")
+        for address in addresses:
+            parse_address(address)
+    except ValueError:
+        if not isinstance(where, str | os.PathLike):
+            raise
+        folder = Path(where)
+        addresses, cluster = _read_cluster(folder)
+        options = {**options, "cluster": cluster}
+    if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
+        options = {**options, "token": token.text, "ca": token.ca or ""}
+    return tuple(addresses), options
+
+
+def _read_cluster(folder: Path) -> tuple[tuple[str, ...], bytes]:
+    try:
+        found = tomllib.loads((folder / "cluster.toml").read_text(encoding="utf-8"))
+        return tuple(found["groups"]["0"]["addresses"]), bytes.fromhex(found["cluster"])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error
+
+
+def _unopened(
+    addresses: tuple[str, ...],
+    *,
+    cluster: bytes = b"",
+    routes: Mapping[str, str] | None = None,
+    token: str = "",
+    ca: str | os.PathLike[str] | None = None,
+    **options: Any,
+) -> tuple[TcpRpcClient, Client]:
+    """A client and its network. The network must be opened before the first call."""
+    network = TcpRpcClient(cluster, routes, find_token(None, token, ca))
+    return network, make_client(network, addresses, SystemRandom(), **options)
+
+
+def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
+    """In the first release, the argument `where` had the name `addresses`."""
+
+    @wraps(call)
+    def renamed(*args: P.args, **kwargs: P.kwargs) -> T:
+        if "addresses" in kwargs and "where" not in kwargs:
+            kwargs["where"] = kwargs.pop("addresses")
+        return call(*args, **kwargs)
+
+    return renamed
+
+
+@_also_addresses
+@asynccontextmanager
+async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
+    """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.
+
+    `where` is the address of a controller, a list of several (one that is up is enough), or the directory of the
+    cluster. Anything else raises `ValueError`. `Options` lists the other arguments. Nothing is sent before the first
+    call.
+
+    At the end of the block the client is closed; later calls raise `RuntimeError`. After `os.fork`, the new process
+    must connect again. (It may use the client only if it continues in the parent's Trio loop. Then only one of the
+    two processes may let this loop end.)
+    """
+    addresses, options = _located(where, options)
+    async with in_use(*_unopened(addresses, **options)) as client:
+        yield client
+
+
+@asynccontextmanager
+async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> AsyncIterator[Client]:
+    """Open the client's network, and close both at the end of the block. On asyncio they run in the background."""
+    if trio.lowlevel.in_trio_run():
+        async with network:
+            try:
+                yield client
+            finally:
+                client._run = _closed
+                try:
+                    if client._kept_values():  # a cancelled block does not wait for this
+                        await client._release_values()
+                finally:
+                    client._router.is_closed = True
+    else:
+        background = Background(network)
+        client._run = background.awaited
+        try:
+            yield client
+        finally:
+            try:
+                if client._kept_values():
+                    with suppress(RuntimeError, Maybe):  # the process is exiting
+                        await background.awaited(client._release_values)
+            finally:
+                background.close()
+
+
+def _closed(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
+    raise RuntimeError("this client is closed")
+
+
+# --- for scripts and threads -----------------------------------------------------------------------------------------
+
+
+def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
+    """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
+    `with`, call `close` at the end. The arguments are those of `connect`."""
+    addresses, options = _located(where, options)
+    _unopened(addresses, **options)  # raises now if an option is wrong
+    return SyncClient(partial(_unopened, addresses, **options))
+
+
+def _finished(call: Coroutine[Any, Any, T]) -> T:
+    """The result of a coroutine that never suspends, because its `_run` blocks the thread."""
+    try:
+        call.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a call of a blocking client was suspended")
+
+
+def _blocking(
+    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[SyncClient, P], T]:
+    @wraps(method)
+    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return _finished(method(self.opened(), *args, **kwargs))
+
+    return call
+
+
+def _iterated(
+    method: Callable[Concatenate[Client, P], A], plain: Callable[[A], T]
+) -> Callable[Concatenate[SyncClient, P], T]:
+    @wraps(method)
+    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return plain(method(self.opened(), *args, **kwargs))
+
+    return call
+
+
+class SyncScan:
+    """A `Scan` for a plain `for` loop."""
+
+    def __init__(self, scan: Scan) -> None:
+        self._scan = scan
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Row:
+        try:
+            return _finished(self._scan.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+class SyncWatch:
+    """A `Watch` for a plain `for` loop."""
+
+    def __init__(self, watch: Watch) -> None:
+        self._watch = watch
+
+    @property
+    def position(self) -> str:
+        """See `Watch.position`."""
+        return self._watch.position
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        return _finished(self._watch.__anext__())
+
+
+class SyncClient:
+    """The calls of `Client`, for any number of threads at once. Each call blocks its thread. Ctrl-C ends it.
+
+    The client connects with the first call. A forked process connects again by itself, with its own session. So a
+    server may make one client before it forks its workers.
+    """
+
+    get = _blocking(Client.get)
+    put = _blocking(Client.put)
+    delete = _blocking(Client.delete)
+    add = _blocking(Client.add)
+    append = _blocking(Client.append)
+    get_and_put = _blocking(Client.get_and_put)
+    get_and_delete = _blocking(Client.get_and_delete)
+    expire = _blocking(Client.expire)
+    ttl = _blocking(Client.ttl)
+    txn = _blocking(Client.txn)
+    get_many = _blocking(Client.get_many)
+    put_many = _blocking(Client.put_many)
+    scan = _iterated(Client.scan, SyncScan)
+    watch = _iterated(Client.watch, SyncWatch)
+    lock = _iterated(Client.lock, lambda lock: SyncLock(lock, _finished))
+
+    def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
+        """`make` returns a client and its network. The network must be opened before the first call."""
+        self._make = make
+        self._process = 0
+        """The process that connected last, 0 before the first call."""
+        self._is_closed = False
+
+    def opened(self) -> Client:
+        """The `Client` that does the work in this process."""
+        with loop.opening:
+            if self._is_closed:
+                raise RuntimeError("this client is closed")
+            if self._process != os.getpid():
+                network, self._client = self._make()
+                self._background = Background(network)
+                self._client._run = self._background.blocking
+                self._process = os.getpid()
+            return self._client
+
+    def close(self) -> None:
+        """Close the connections. Calls that still run in other threads raise `Maybe`. It may be called again."""
+        with loop.opening:
+            was_open, self._is_closed = not self._is_closed, True
+            if self._process != os.getpid():
+                return
+        try:
+            if was_open and self._client._kept_values():
+                with suppress(RuntimeError, Maybe):  # the process is exiting, or another thread closes it, too
+                    _finished(self._background.blocking(self._client._release_values))
+        finally:
+            self._background.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()

@@ -1,0 +1,78 @@
+"""Transactions that are too long only because of the values in their checks, such as a compare-and-set of 1 MiB.
+
+A log entry has room for one value of that size, not for two. So the client reads the checked keys and compares them
+itself. Then it sends the transaction without those values, inside one that checks the versions that it has read. No
+version ever comes back, so if these hold, the values are still the same. Otherwise nothing was done, and it begins again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+import trio
+
+from shardkv.client.session import check_steps, encoded
+from shardkv.errors import Unavailable
+from shardkv.protocol import Check, GetStep, KeyCommand, Step, Transact
+
+Found = Mapping[bytes, tuple[bytes, int] | None]
+"""The value and the version of some keys; None for a missing one."""
+
+
+def _steps_of(command: Transact) -> tuple[Step, ...]:
+    """Steps that do the same as the command, without checks before them."""
+    return (command,) if command.checks else command.steps
+
+
+def compared_keys(command: KeyCommand) -> list[bytes]:
+    """The keys whose values the client can compare itself. None if a step may have changed them before their check."""
+    if not isinstance(command, Transact):
+        return []
+    first = next((step for step in _steps_of(command) if not isinstance(step, GetStep)), None)
+    if not isinstance(first, Transact) or any(isinstance(one, Transact) for one in (*first.steps, *first.otherwise)):
+        return []
+    return sorted({check.key for check in first.checks if check.value is not None})
+
+
+def _guarded(command: Transact, found: Found) -> Transact:
+    """The command with the results of its first comparisons, if the keys still have these versions."""
+
+    def decided(check: Check) -> Check:
+        if check.value is None:
+            return check
+        row = found[check.key]
+        if row is not None and row[0] == check.value:
+            return check._replace(value=None)
+        return Check(check.key, 0, b"")  # no key is missing and has a value
+
+    steps = list(_steps_of(command))
+    at, first = next((at, step) for at, step in enumerate(steps) if isinstance(step, Transact))
+    steps[at] = first._replace(checks=tuple(map(decided, first.checks)))
+    return Transact(tuple(Check(key, 0 if row is None else row[1]) for key, row in found.items()), tuple(steps))
+
+
+async def write_compared(
+    command: Transact,
+    get: Callable[[bytes, float | None], Awaitable[tuple[bytes, int] | None]],
+    write: Callable[[Transact, float | None], Awaitable[list[Any]]],
+    deadline_s: float | None,
+) -> list[Any]:
+    """Do a command that has `compared_keys`, and return what `write` would. `get` and `write` take the seconds that are
+    left. Raises their errors, and `Refused` before any call if the command is too long even without the values."""
+    keys, began = compared_keys(command), trio.current_time()
+    check_steps(command)
+    encoded(_guarded(command, dict.fromkeys(keys)))
+
+    def left_s() -> float | None:
+        if deadline_s is None:
+            return None
+        if (left := began + deadline_s - trio.current_time()) <= 0:
+            raise Unavailable(f"the compared keys did not stay the same for one round trip in {deadline_s:g} s")
+        return left
+
+    while True:
+        found = {key: await get(key, left_s()) for key in keys}
+        unchanged, *results = await write(_guarded(command, found), left_s())
+        if unchanged:
+            return results[0] if command.checks else [True, *results]

@@ -1,0 +1,505 @@
+"""Locks: at most one client at a time holds a lock, and only for as long as it renews it.
+
+A lock is a key that expires. Its value is a random number of the holder, and its version is the *token*. Versions never
+come back, so each holder has a greater token than all before.
+
+**The guarantees**:
+
+* The holder counts the time on its own clocks, from before it asked, and a suspend counts. So it knows that the lock is
+  lost before another client can get it, as long as this process runs.
+* A block is entered only while this time is not over. If the answer came late, the lock is renewed or taken again first.
+* If this process is paused, it may go on for a moment when it has lost the lock. The servers then refuse what it writes
+  with `put(..., lock=lock)` or `txn(..., when=[lock.held])`.
+
+Each use of a `Lock` is a `_Hold`. One task of the client takes, renews and gives back its key, so it does not matter when
+the caller is cancelled.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+import trio
+
+from shardkv import txn
+from shardkv.arguments import key_bytes, ttl_ms
+from shardkv.client.watch import SILENT_S, Watch
+from shardkv.errors import KvError, LockHeld, LockLost, Maybe, Unavailable
+from shardkv.protocol import Check
+from shardkv.raftlog.net.virtual_time import VirtualClock
+
+if TYPE_CHECKING:
+    from shardkv.client.api import Client
+
+
+RETRY_S = 0.1
+"""How long to wait if the servers cannot take the request, for example because their disks are full."""
+
+SURE = 0.8
+"""The holder counts on this part of a lock's time. The group's time may run 10 % faster than the holder's clock
+(`shardkv.raftlog.group_clock`), and no clock is exact."""
+
+WAKE_S = 0.25
+"""How often a holder looks at its clocks. Trio's timers stand still during a suspend."""
+
+
+class Lock:
+    """A lock by name. Use it as `async with kv.lock("nightly", ttl=30) as lock`. It is released at the end of the block.
+
+    If the lock is lost, the block is cancelled and raises `LockLost`. Tasks that share this object exclude each other, too.
+    """
+
+    def __init__(self, client: Client, name: str | bytes, ttl: float, deadline_s: float | None) -> None:
+        self._key = key_bytes(name)
+        self._ttl = (ttl_ms(ttl) or 0) / 1000
+        self._caller = client
+        self._deadline_s = deadline_s
+        self._turn = trio.Semaphore(1)
+        """One of the callers that share this object has it. It keeps it until its block ends, also if the lock is lost."""
+        self._news = _News()
+        self._hold: _Hold | None = None
+        """That of the caller who got the lock last."""
+
+    @property
+    def token(self) -> int:
+        """A number that is greater than that of every earlier holder; 0 if this client does not hold the lock."""
+        return 0 if self._hold is None else self._hold.token
+
+    @property
+    def held(self) -> Check:
+        """The check for `txn(when=[lock.held])`: this client still holds the lock. Raises `LockLost` if it knows that it does
+        not."""
+        token = self.token  # first, because 0 would check that the key is missing
+        if self.lost or not token:
+            raise LockLost(f"the lock {self._key!r:.60} is not held")
+        return Check(self._key, token)
+
+    @property
+    def lost(self) -> bool:
+        """Whether this client no longer holds the lock, or never did."""
+        return self._hold is None or self._hold.left_s() <= 0
+
+    async def acquire(self) -> None:
+        """Wait for the lock. At the deadline, raises `LockHeld` if somebody else has it, and otherwise `Unavailable`.
+
+        If the lock is lost, the next `acquire` does not wait for a `release`. From then on `lost`, `token` and `release`
+        are about the new holder. So tasks that call `acquire` need an object each; only `async with` can share one.
+        """
+        await self._enter(in_block=False)
+
+    async def release(self) -> None:
+        """Give the lock back. If the servers cannot be reached, it expires by itself. If the caller is cancelled, this is
+        done all the same."""
+        if (hold := self._hold) is not None:
+            await self._leave(hold, with_turn=not hold.in_block)
+
+    async def _enter(self, *, in_block: bool) -> _Hold:
+        give_up_at = None
+        while True:
+            hold = _Hold(self, in_block, give_up_at)
+            try:
+                await self._caller._run(hold.get)
+            except BaseException:  # tidy: a caller that is cancelled may never learn that it has got the lock
+                hold.end(with_turn=True)
+                raise
+            if hold.left_s() > 0:
+                self._hold = hold
+                return hold
+            hold.end(with_turn=True)  # it was lost before the caller's thread or loop could go on
+            give_up_at = hold.give_up_at
+
+    async def _leave(self, hold: _Hold, *, with_turn: bool) -> None:
+        lost = hold.left_s() <= 0
+        hold.end(with_turn=with_turn)
+        if not lost:
+            await self._caller._run(hold.wait_until_given)
+
+    # --- `async with`, on Trio and on asyncio -------------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        hold = await self._enter(in_block=True)
+        self._block: _TrioBlock | _AsyncioBlock = _TrioBlock() if trio.lowlevel.in_trio_run() else _AsyncioBlock()
+        self._block.begin()
+        hold.on_lost = self._block.cancel
+        if self.lost:
+            self._block.cancel()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        hold, lost = self._hold, self.lost
+        assert hold is not None
+        try:
+            cancelled = await self._block.end(kind, error, trace)
+        finally:
+            await self._leave(hold, with_turn=True)
+        if lost and (kind is None or cancelled):
+            raise LockLost(f"the lock {self._key!r:.60} was lost")
+        return False
+
+
+def _machine_s() -> float:
+    """A clock that also counts while the machine is suspended. Where Linux's is missing, the monotonic one is the best."""
+    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
+        if hasattr(time, name):
+            return time.clock_gettime(getattr(time, name))
+    return time.monotonic()
+
+
+class _Moment(NamedTuple):
+    """A moment on the clock of the client's loop, and on the machine's. Any thread may ask for its age."""
+
+    clock: trio.abc.Clock
+    loop_s: float
+    machine_s: float | None
+    """None in virtual time, which has nothing to do with the machine's."""
+
+    def age_s(self) -> float:
+        """The seconds since then, by the clock that has counted more."""
+        age_s = self.clock.current_time() - self.loop_s
+        return age_s if self.machine_s is None else max(age_s, _machine_s() - self.machine_s)
+
+
+def _now() -> _Moment:
+    clock = trio.lowlevel.current_clock()
+    return _Moment(clock, clock.current_time(), None if isinstance(clock, VirtualClock) else _machine_s())
+
+
+def _call_in(loop: trio.lowlevel.TrioToken, call: Callable[[], None]) -> None:
+    """Make a call in a loop of Trio, from any thread, unless that loop has ended."""
+    if trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is loop:
+        call()
+    else:
+        with suppress(trio.RunFinishedError):
+            loop.run_sync_soon(call)
+
+
+@dataclass(slots=True)
+class _News:
+    """What the caller who has the turn at a lock object knows. Those who wait behind it have no news of their own."""
+
+    decided: trio.Event = field(default_factory=trio.Event)
+    """Set when this caller has got the lock, or has given up."""
+    held_at: float = -inf
+    """When the lock was last known to be held. Infinite from when this caller gets it until its turn ends."""
+    watch: Watch | None = None
+    """With this it waits for another holder."""
+
+    def is_held(self) -> bool:
+        """Whether somebody is known to have the lock."""
+        return (self.watch is not None and self.watch._is_answered) or trio.current_time() - self.held_at < SILENT_S
+
+
+class _Hold:
+    """One use of a lock, from the wish until the key is given back. `left_s` and `end` are for any thread. The rest runs in
+    the client's loop."""
+
+    def __init__(self, lock: Lock, in_block: bool, give_up_at: float | None) -> None:
+        self.token = 0
+        self.in_block = in_block
+        self.give_up_at = give_up_at
+        self.on_lost: Callable[[], None] = lambda: None
+        self._client = lock._caller.here()
+        self._key, self._ttl, self._deadline_s, self._turn = lock._key, lock._ttl, lock._deadline_s, lock._turn
+        self._sure_s = SURE * self._ttl
+        self._value = b""
+        """What this holder writes into the key."""
+        self._asked: _Moment | None = None
+        """Before the request with which the servers last gave or prolonged the lock."""
+        self._is_over = self._is_ended = self._has_turn = self._may_be_stored = False
+        self._news = lock._news
+        self._why = "no answer yet"
+        self._failure: Exception | None = None
+        self._loop: trio.lowlevel.TrioToken | None = None
+        self._scope = trio.CancelScope()
+        self._decided, self._given = trio.Event(), trio.Event()
+
+    def left_s(self) -> float:
+        """How long the lock is certainly held. Once this was 0, it stays so."""
+        left_s = 0.0 if self._asked is None else self._sure_s - self._asked.age_s()
+        if left_s <= 0:
+            self._is_over = True
+        return 0.0 if self._is_over else left_s
+
+    def end(self, *, with_turn: bool) -> None:
+        """The caller does not want the lock any more. It may be called again, and before `get` has begun."""
+        self._is_over = self._is_ended = True
+        self.token = 0
+        if self._loop is not None:
+            _call_in(self._loop, lambda: self._stop(with_turn))
+
+    def _stop(self, with_turn: bool) -> None:
+        self._scope.cancel()
+        if with_turn and self._has_turn:
+            self._has_turn = False
+            self._news.held_at = min(self._news.held_at, trio.current_time())
+            self._turn.release()
+
+    async def get(self) -> None:
+        """Wait until the lock is held."""
+        self._loop = trio.lowlevel.current_trio_token()
+        if self._is_ended:
+            return
+        if self._deadline_s is not None and not self._deadline_s >= 0:
+            raise ValueError(f"a deadline must not be negative, as {self._deadline_s} is")
+        if self.give_up_at is None:
+            limit_s = self._client.deadline_s if self._deadline_s == 0 else self._deadline_s
+            self.give_up_at = inf if limit_s is None else trio.current_time() + limit_s
+        self._value = self._client._router.rng.randbytes(16)
+        self._client._router.rpc.start_soon(self._live)
+        with trio.move_on_at(self.give_up_at):
+            await self._decided.wait()
+        if not self._decided.is_set():
+            self._scope.cancel()
+            await self._decided.wait()
+            raise self._timeout()
+        if self._failure is not None:
+            raise self._failure
+
+    def _timeout(self) -> Unavailable:
+        if self._news.is_held():
+            return LockHeld(f"somebody else holds the lock {self._key!r:.60}")
+        return Unavailable(f"the servers have not given the lock {self._key!r:.60} in time: {self._why}")
+
+    async def wait_until_given(self) -> None:
+        """Wait until the key is given back, but not longer than for any call."""
+        with trio.move_on_after(inf if self._client.deadline_s is None else self._client.deadline_s):
+            await self._given.wait()
+
+    # --- the task ----------------------------------------------------------------------------------------------------
+
+    async def _live(self) -> None:
+        try:
+            await self._hold()
+            with trio.move_on_after(self._ttl):
+                await self._give_back()
+        finally:
+            self._given.set()
+
+    async def _hold(self) -> None:
+        """Take the lock and keep it, until the caller ends that, the lock is lost, or the client is closed."""
+        try:
+            with self._scope:
+                await self._wait_for_turn()
+                await self._take()
+                self._news.held_at = inf
+                self._decided.set()
+                await self._keep()
+        except Exception as error:  # noqa: BLE001  # tidy: a caller that waits gets it, and a holder loses the lock
+            if not self._decided.is_set():
+                self._failure = error
+        finally:
+            if not self._decided.is_set() and self._failure is None:
+                self._failure = RuntimeError("this client is closed")
+            self._is_over, self.token = True, 0
+            self._stop(with_turn=not (self.in_block and self._decided.is_set()))
+            self._decided.set()
+            if not self._is_ended:
+                with suppress(RuntimeError):  # the caller's loop has ended
+                    self.on_lost()
+
+    async def _wait_for_turn(self) -> None:
+        while self._deadline_s == 0 and not self._turn.value:
+            if self._news.decided.is_set():
+                raise self._timeout()
+            await self._news.decided.wait()
+        try:
+            self._turn.acquire_nowait()
+            self._news.held_at = -inf
+        except trio.WouldBlock:
+            await self._turn.acquire()
+        self._has_turn, self._news.decided = True, self._decided
+
+    async def _take(self) -> None:
+        """Return when the lock is held, with time to renew it."""
+        while True:
+            asked = _now()
+            try:
+                token: int | None = await self._try()
+                if token and asked.age_s() > self._sure_s / 2:
+                    asked = _now()
+                    token = token if await self._prolong(token) else None
+            except (Maybe, Unavailable) as error:
+                self._why, token = str(error), None
+            if token and asked.age_s() < self._sure_s:
+                self.token, self._asked = token, asked
+                return
+            if token != 0:
+                self._why = self._why if token is None else "they answer too slowly for its ttl"
+                await trio.sleep(RETRY_S)
+            elif self._deadline_s == 0:
+                raise self._timeout()
+            else:
+                await self._freed()
+
+    async def _try(self) -> int:
+        """Ask for the lock once. Returns the token, or 0 if somebody else has it."""
+        before, self._may_be_stored = self._may_be_stored, True
+        done = await self._client.txn(
+            txn.put(self._key, self._value, ttl=self._ttl),
+            when=[txn.check(self._key, version=0)],
+            otherwise=[txn.get(self._key)],
+        )
+        found = done.results[0]
+        if not done and found.value != self._value:
+            self._may_be_stored, self._news.held_at = before, trio.current_time()
+            return 0
+        self._news.held_at = -inf
+        if not done and not await self._prolong(found.version):  # an earlier attempt has stored it, who knows when
+            raise Unavailable("it has expired before their answer came")
+        return int(found if done else found.version)
+
+    async def _prolong(self, token: int) -> bool:
+        held = Check(self._key, token)
+        return bool(await self._client.txn(txn.expire(self._key, self._ttl), when=[held], deadline_s=None))
+
+    async def _freed(self) -> None:
+        """Wait until the key is missing."""
+        watch = self._news.watch = self._client.watch(self._key)
+        self._why = "no answer any more; earlier somebody else held it"
+        try:
+            async for change in watch:
+                if change.value is None:
+                    return
+        finally:
+            if self._news.watch is watch:  # a caller that is cancelled hands its turn on at once
+                self._news.watch = None
+            if watch._is_answered:
+                self._news.held_at = max(self._news.held_at, trio.current_time())
+
+    async def _keep(self) -> None:
+        """Return when the lock is lost."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._renew)
+            await self._wait_until_left(0)
+            nursery.cancel_scope.cancel()
+
+    async def _wait_until_left(self, seconds: float) -> None:
+        while (more_s := self.left_s() - seconds) > 0:
+            await trio.sleep(min(more_s + 1e-6, WAKE_S))  # a little more, or rounding could keep the time from passing
+
+    async def _renew(self) -> None:
+        """Renew the lock three times in its time."""
+        while True:
+            await self._wait_until_left(self._sure_s * 2 / 3)
+            asked = _now()
+            try:
+                if not await self._prolong(self.token) or self.left_s() <= 0:
+                    self._scope.cancel()
+                    return
+                self._asked = asked
+            except KvError:
+                await trio.sleep(self._ttl / 20)
+
+    async def _give_back(self) -> None:
+        """Delete the key if it still has this holder's value."""
+        mine = txn.check(self._key, value=self._value)
+        while self._may_be_stored:
+            try:
+                await self._client.txn(txn.delete(self._key), when=[mine], deadline_s=None)
+                return
+            except (Maybe, Unavailable):
+                await trio.sleep(RETRY_S)
+            except Exception:  # noqa: BLE001  # tidy: nobody waits for the outcome, and the key expires by itself
+                return
+
+
+class _TrioBlock:
+    """A block that can be cancelled, in a task of Trio. `cancel` may come from another thread's loop."""
+
+    def begin(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+        self._scope = trio.CancelScope()
+        self._scope.__enter__()
+
+    def cancel(self) -> None:
+        _call_in(self._token, self._scope.cancel)
+
+    async def end(self, kind: Any, error: Any, trace: Any) -> bool:
+        """Whether the block ended because it was cancelled here."""
+        return bool(self._scope.__exit__(kind, error, trace))
+
+
+class _AsyncioBlock:
+    """The same in a task of asyncio."""
+
+    def begin(self) -> None:
+        asyncio = sys.modules["asyncio"]
+        self._error = asyncio.CancelledError
+        self._loop, self._task = asyncio.get_running_loop(), asyncio.current_task()
+        self._cancelled = self._ended = False
+        self._cancelling = self._task.cancelling()
+
+    def cancel(self) -> None:
+        self._loop.call_soon_threadsafe(self._cancel)
+
+    def _cancel(self) -> None:
+        if not self._ended:
+            self._cancelled = True
+            self._task.cancel()
+
+    async def end(self, kind: Any, error: Any, trace: Any) -> bool:
+        self._ended = True
+        if not self._cancelled:
+            return False
+        if not isinstance(error, self._error):  # it comes at the next await
+            with suppress(self._error):
+                await sys.modules["asyncio"].sleep(0)
+        if self._task.uncancel() <= self._cancelling:
+            return isinstance(error, self._error)
+        if not isinstance(error, self._error):  # somebody else has cancelled the task, too
+            raise self._error
+        return False
+
+
+class SyncLock:
+    """A `Lock` for scripts and threads: `with kv.lock("nightly", ttl=30) as lock`.
+
+    Nobody can stop a thread. So look at `lock.lost` before each step that needs the lock, or call `check`. At the end of the
+    block, `LockLost` is raised if the lock was lost. Threads that share this object exclude each other, too.
+    """
+
+    def __init__(self, lock: Lock, finished: Callable[[Any], Any]) -> None:
+        self._lock = lock
+        self._finished = finished
+
+    @property
+    def token(self) -> int:
+        """See `Lock.token`."""
+        return self._lock.token
+
+    @property
+    def held(self) -> Check:
+        """See `Lock.held`."""
+        return self._lock.held
+
+    @property
+    def lost(self) -> bool:
+        """See `Lock.lost`."""
+        return self._lock.lost
+
+    def check(self) -> None:
+        """Raise `LockLost` if the lock is lost."""
+        if self.lost:
+            raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
+
+    def __enter__(self) -> Self:
+        self._finished(self._lock._enter(in_block=True))
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        hold, lost = self._lock._hold, self.lost
+        assert hold is not None
+        self._finished(self._lock._leave(hold, with_turn=True))
+        if lost and kind is None:
+            raise LockLost(f"the lock {self._lock._key!r:.60} was lost")

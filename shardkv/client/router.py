@@ -1,0 +1,394 @@
+"""Which group serves a shard: what a client knows about it, and how a call finds the group.
+
+A client asks the controllers for the configuration, and keeps it:
+
+    method        arguments                        fields of the OK reply
+    QUERY         [num | null]                     [current, next | null, [[gid, [address ...]] ...]]
+
+`current` and `next` are configurations as JSON. `next` exists while a change runs. With a number, `current` is the
+configuration of that number. The format is defined here, since clients must read it; `shardkv.ctrler` answers the
+call.
+
+A configuration may be outdated at any time. **The rule**: only the group itself knows whether it serves a shard. If
+it does not, it replies where the shard went, and `Router` remembers this *hint*. A `GroupFinder` takes one call from
+group to group until one of them serves the shard. It follows the hints. If they do not help, the router asks the
+controllers again, in a task of its own: a call waits for the controllers only until the first configuration is known.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from math import inf
+from random import Random
+from typing import Any
+
+import trio
+
+from shardkv.client.group_caller import ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.config import ShardConfig, shard_of
+from shardkv.errors import Maybe, Refused
+from shardkv.protocol import OK_FIELDS, Code, Hint, Method, Reply, decode_reply, hint_of
+from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.net.base import RpcClient
+
+# --- the configuration, from the controllers -------------------------------------------------------------------------
+
+QUERY = 32
+
+REPORT = 39
+"""REPORT [gid, {peer name: address}] -> []. A peer sends this when it starts, so that the controllers know its
+address."""
+
+TOKENS = 43
+"""TOKENS [] -> [[[name, verifier, role, made ms] ...]]. The cluster's tokens for programs. Every peer asks for them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Routing:
+    """The current configuration, the next one while a change runs, and the addresses of all groups."""
+
+    current: ShardConfig
+    next: ShardConfig | None
+    addresses: dict[int, tuple[str, ...]]
+
+    def owner(self, shard: int, *, ahead: bool) -> int:
+        """The group that owns `shard`. With `ahead`, the group that will own it after the running change."""
+        config = self.next if ahead and self.next is not None else self.current
+        return config.shards[shard]
+
+
+def encode_routing(routing: Routing) -> list[Any]:
+    """The fields of the OK reply to QUERY."""
+    following = None if routing.next is None else routing.next.to_json()
+    return [routing.current.to_json(), following, [[gid, list(a)] for gid, a in sorted(routing.addresses.items())]]
+
+
+def decode_routing(fields: list[Any]) -> Routing:
+    """Decode the fields of the OK reply to QUERY. Raises `CodecError`."""
+    current, following, addresses = array(fields, 3)
+    if type(current) is not str or type(following) not in (str, type(None)):
+        raise CodecError("no configuration: not a text")
+    known: dict[int, tuple[str, ...]] = {}
+    for item in array(addresses):
+        gid, servers = array(item, 2)
+        if type(gid) is not int or any(type(s) is not str for s in array(servers)):
+            raise CodecError(f"the addresses of a group must be text, not {servers!r:.80}")
+        known[gid] = tuple(servers)
+    try:
+        return Routing(
+            ShardConfig.from_json(current), None if following is None else ShardConfig.from_json(following), known
+        )
+    except (ValueError, TypeError) as error:
+        raise CodecError(f"not a configuration: {error}") from error
+
+
+# --- what a client knows ---------------------------------------------------------------------------------------------
+
+RETRY_S = 0.02
+"""The pause before a client asks again for a shard that nobody serves."""
+
+ASK_S = 10.0
+"""How long the controllers are asked after the last call has needed them."""
+
+DETOUR_S = 2.0
+"""A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
+long, a call tries the group in the configuration once."""
+
+UNSERVED = "no group serves its shard (`shardkv ctrl join` adds a group)"
+
+
+class Router:
+    """The knowledge that all calls of a client share. `query` asks the controllers until they reply. `why` says why
+    this takes long."""
+
+    def __init__(
+        self,
+        rpc: RpcClient,
+        query: Callable[[], Awaitable[Routing]],
+        rng: Random,
+        why: Callable[[], str] = lambda: "no answer yet",
+    ) -> None:
+        self.rpc = rpc
+        self.why = why
+        self.rng = rng
+        self._query = query
+        self._routing: Routing | None = None
+        self._asking: trio.CancelScope | None = None
+        """Around the query that runs."""
+        self._asked = trio.Event()
+        self._waiting = 0
+        """How many calls wait for the query."""
+        self.answers = 0
+        """How many queries have ended with a configuration or an error."""
+        self.failure: Exception | None = None
+        """The error of the last one."""
+        self.is_closed = False
+        """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
+        self._groups: dict[int, GroupCaller] = {}
+        self._hints: dict[int, Hint] = {}
+
+    async def config(self) -> ShardConfig:
+        """The configuration. The controllers are asked only if none is known yet."""
+        return (self._routing or await self.refresh()).current
+
+    def shard_of(self, key: bytes) -> int:
+        """The shard of a key. `config` must have returned before."""
+        assert self._routing is not None
+        return shard_of(key, len(self._routing.current.shards))
+
+    def ask(self) -> None:
+        """Ask the controllers for the configuration, unless a query runs already. The caller need not wait. Raises
+        `Maybe` if the client is closed."""
+        if self.is_closed:
+            raise Maybe("the client was closed during the call")
+        if self._asking is None:
+            self._asking = scope = trio.CancelScope()
+            self.rpc.start_soon(lambda: self._ask(scope))
+        self._limit_query()
+
+    def _limit_query(self) -> None:
+        if self._asking is not None:
+            self._asking.deadline = inf if self._waiting else trio.current_time() + ASK_S
+
+    async def _ask(self, scope: trio.CancelScope) -> None:
+        try:
+            with scope:
+                self._take(await self._query())
+                self.answers, self.failure = self.answers + 1, None
+        except Exception as error:  # noqa: BLE001  # tidy: the calls that need the configuration get it
+            self.answers, self.failure = self.answers + 1, error
+        finally:
+            self._asked.set()
+            self._asking, self._asked = None, trio.Event()
+
+    def _take(self, routing: Routing) -> None:
+        if self._routing is not None and routing.current.num < self._routing.current.num:
+            return
+        self._routing = routing
+        self._hints = {
+            shard: hint._replace(addresses=routing.addresses.get(hint.gid or 0) or hint.addresses)
+            for shard, hint in self._hints.items()
+            if hint.num > routing.current.num
+        }
+
+    def check(self, answers: int) -> None:
+        """Raise the error of the last query, if that has ended since `self.answers` had this value."""
+        if self.failure is not None and self.answers > answers:
+            if isinstance(self.failure, Refused):  # any number of calls may get it, each with its own traceback
+                raise Refused(str(self.failure))
+            raise self.failure
+
+    async def refresh(self) -> Routing:
+        """Ask the controllers for the configuration, and wait for it. Calls at the same time share one query."""
+        answers = self.answers
+        self._waiting += 1
+        try:
+            while self.answers == answers:
+                self.ask()
+                await self._asked.wait()
+        finally:
+            self._waiting -= 1
+            self._limit_query()
+        self.check(answers)
+        assert self._routing is not None
+        return self._routing
+
+    def learn_from(self, other: Router) -> None:
+        """Take over the configuration that another router knows, if it is newer."""
+        if other._routing and (self._routing is None or other._routing.current.num > self._routing.current.num):
+            self._take(other._routing)
+
+    def owner(self, of: bytes | int) -> int:
+        """The group that probably serves a shard, or the shard of a key. 0 if nothing is known yet."""
+        if self._routing is None:
+            return 0
+        shard = of if isinstance(of, int) else shard_of(of, len(self._routing.current.shards))
+        hint = self._hints.get(shard)
+        return (hint and hint.gid) or self._routing.owner(shard, ahead=False)
+
+    def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
+        """The group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""
+        hint = self._hints.get(shard)
+        if hint is not None and hinted and hint.gid and hint.addresses:
+            return self._caller(hint.gid, hint.addresses)
+        assert self._routing is not None
+        gid = self._routing.owner(shard, ahead=ahead)
+        addresses = self._routing.addresses.get(gid)
+        return self._caller(gid, addresses) if gid and addresses else None
+
+    def _caller(self, gid: int, addresses: tuple[str, ...]) -> GroupCaller:
+        caller = self._groups.get(gid)
+        if caller is None or (addresses != caller.addresses and not set(addresses) <= set(caller.addresses)):
+            caller = self._groups[gid] = GroupCaller(self.rpc, gid, addresses, rng=self.rng)
+        return caller
+
+    def moved(self, shard: int, hint: Hint) -> bool:
+        """A group replied that it does not serve the shard. True if the hint says who does."""
+        known = self._hints.get(shard)
+        if hint.gid and hint.addresses and (known is None or hint.num > known.num):
+            self._hints[shard] = hint
+            return True
+        if known is not None and hint.num > known.num:
+            del self._hints[shard]
+        return False
+
+    def served(self, shard: int, group: GroupCaller) -> None:
+        """A group has served the shard. If the running change gives it the shard, ask this group first from now on."""
+        routing = self._routing
+        if routing is None or routing.next is None or shard in self._hints:
+            return
+        if group.gid != routing.owner(shard, ahead=False) and group.gid == routing.owner(shard, ahead=True):
+            self._hints[shard] = Hint(routing.next.num, group.gid, group.addresses)
+
+    def forget(self, shard: int, served_by: int) -> None:
+        """A group has served the shard. Forget a hint that names another one."""
+        known = self._hints.get(shard)
+        if known is not None and known.gid != served_by:
+            del self._hints[shard]
+
+    def peers(self) -> list[tuple[int, str]]:
+        """The group and the address of each peer that serves shards, as far as they are known."""
+        groups = {} if self._routing is None else dict(self._routing.addresses)
+        groups.update((gid, caller.addresses) for gid, caller in self._groups.items())
+        return [(gid, address) for gid, addresses in groups.items() for address in addresses]
+
+
+class SingleGroupRouter(Router):
+    """The router for a single group that is not sharded: it has all keys."""
+
+    def __init__(self, group: GroupCaller, rng: Random) -> None:
+        routing = Routing(ShardConfig.initial(1), None, {})
+
+        async def query() -> Routing:
+            return routing
+
+        super().__init__(group.rpc, query, rng)
+        self._routing = routing
+        self._group = group
+
+    def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller:
+        """The only group."""
+        return self._group
+
+
+# --- how a call finds the group --------------------------------------------------------------------------------------
+
+
+class GroupFinder:
+    """Takes one call from group to group until one serves the shard, or the shard of the key."""
+
+    def __init__(self, router: Router, of: bytes | int) -> None:
+        self.router = router
+        self.shard = -1
+        self._why = ""
+        self._of = of
+        self._failures = 0
+        self._refusals = 0
+        """How often a group refused, or all of its peers were silent. After each, the finder changes between the
+        current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
+        self._turned_at = self._detour_at = inf
+        """When that was last, and when the next detour is due (`DETOUR_S`)."""
+        self._detour = False
+        self._answers: int | None = None
+        """`Router.answers` when this call first needed the controllers."""
+
+    async def start(self) -> int:
+        """Find the number of the shard. Call this first. It waits for the controllers if the number of shards is not
+        known yet."""
+        shards = (await self.router.config()).shards
+        self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
+        return self.shard
+
+    async def group(self) -> GroupCaller:
+        """The group to ask now. Waits while nobody is known to serve the shard."""
+        while True:
+            ahead = self._refusals % 2 == 1 and not self._detour
+            found = self.router.group(self.shard, ahead=ahead, hinted=not self._detour)
+            if found is None:
+                found = self.router.group(self.shard, ahead=not ahead)
+            if found is not None:
+                if self._why == UNSERVED:
+                    self._why = ""
+                return found
+            self._why = self._why or UNSERVED
+            self._ask(check=True)
+            await trio.sleep(RETRY_S)
+
+    async def read(self, method: Method, args: list[Any], late_s: float | None = None, *, urgent: bool) -> Reply:
+        """Ask until the group that serves the shard replies. `late_s` as in `GroupCaller.attempt`. An `urgent` read
+        does not wait for other calls."""
+        attempt_s = ATTEMPT_S
+        while True:
+            group = await self.group()
+            if group.is_crowded and late_s is None and not urgent:
+                await group.wait_turn()
+            attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
+            attempt_s = next_attempt_s(attempt_s, attempt)
+            if attempt.reply is None:
+                await self.silent(group)
+                continue
+            try:
+                reply = decode_reply(attempt.reply, OK_FIELDS[method])
+            except CodecError as error:
+                raise Refused(f"the server replied in another format: {error}") from error
+            if reply.code is not Code.WRONG_GROUP:
+                self.served(group)
+                return reply
+            await self.refused(reply)
+
+    async def silent(self, group: GroupCaller) -> None:
+        """A group did not reply. When all its peers were silent, the controllers are asked: the group may have left."""
+        self._failures += 1
+        self._why = f"group {group.gid} is silent: {group.why}"
+        await trio.sleep(group.pause(self._failures))
+        if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
+            self._turn()
+            self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
+
+    async def refused(self, reply: Reply) -> None:
+        """The group has replied that it does not serve the shard. Follow its hint, or let the controllers be asked."""
+        self._why = f"shard {self.shard} is moving"
+        try:
+            hint = hint_of(reply)
+        except CodecError as error:
+            raise Refused(f"the server replied in another format: {error}") from error
+        if self.router.moved(self.shard, hint):
+            self._detour, self._detour_at = False, inf
+            return
+        self._turn()
+        self._ask(check=True)
+        if self._refusals > 1:
+            await trio.sleep(RETRY_S * self.router.rng.uniform(0.5, 1.0))
+
+    def _turn(self) -> None:
+        """Turn to the next group that may serve the shard. Usually there is only one."""
+        self._refusals += 1
+        now = self._turned_at = trio.current_time()
+        self._detour = now >= self._detour_at
+        if self._detour or self._detour_at == inf:
+            self._detour_at = inf if self._detour else now + DETOUR_S
+
+    def _ask(self, *, check: bool) -> None:
+        """Let the controllers be asked. With `check`, raise the error if they have refused this call's last query."""
+        if self._answers is None:
+            self._answers = self.router.answers
+        elif check:
+            self.router.check(self._answers)
+        self.router.ask()
+
+    def served(self, group: GroupCaller) -> None:
+        """The group has served the shard."""
+        if self._detour:
+            self.router.forget(self.shard, group.gid)
+        self.router.served(self.shard, group)
+
+    def timeout_text(self, deadline_s: float | None) -> str:
+        """The error's text at the deadline."""
+        why = self._why
+        if self.shard < 0:
+            why = f"the controllers are silent: {self.router.why()}"
+        elif not why:
+            gid = self.router.owner(self.shard)
+            why = f"group {gid} has not replied yet, or other calls of this client are before this one"
+        return f"no answer in {deadline_s} s: {why}"

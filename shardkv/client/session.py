@@ -1,0 +1,289 @@
+"""A client's writes: each one is sent until its outcome is known, and takes effect once.
+
+If a reply is lost, the client sends the write again. The servers must recognize it, so each write has a number in a
+*session*. This module is the client's part of sessions; `shardkv.raftlog.sessions` is the part of the servers and
+explains the numbers. Sessions belong to shards and move with them. So a client (`ClientSession`) has one
+`ShardSession` for each shard.
+
+A write names a recent *tick* of its shard. With an old one, a shard that has forgotten sessions since then could not
+tell a repeated write from a new one. So before its first write to a shard, and after a pause, a client asks for it.
+
+`Write` is a write in progress, from the first attempt to the outcome.
+
+**The rule**: a write that may have taken effect is never reported as failed. If its outcome cannot be found out, the
+client raises `Maybe`.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, field
+from math import inf
+from random import Random, SystemRandom
+from typing import Any, NamedTuple
+
+import trio
+
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, next_attempt_s
+from shardkv.client.router import GroupFinder
+from shardkv.errors import Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
+from shardkv.protocol import (
+    COMMAND_BYTES_MAX,
+    MAX_STEPS,
+    MAX_VALUE_BYTES,
+    Code,
+    Command,
+    KeyCommand,
+    Method,
+    Reply,
+    Transact,
+    decode_reply,
+    encode_command,
+    ok_fields,
+)
+from shardkv.raftlog.codec import CodecError
+
+# --- sessions --------------------------------------------------------------------------------------------------------
+
+WINDOW = 64
+"""The most operations of one client on one shard at the same time. The servers accept more."""
+
+RECENT_S = 10.0
+"""How long a tick counts as recent. It is too old only after 4,096 other clients have written to the shard."""
+
+
+class SessionHeader(NamedTuple):
+    """The first fields of a WRITE. They stay the same when the write is sent again."""
+
+    client: int
+    seq: int
+    acked_below: int
+    as_of: int
+
+
+@dataclass(slots=True)
+class ShardSession:
+    """The session of one client on one shard. `open` has the numbers of the writes in progress."""
+
+    client: int
+    next_seq: int = 1
+    as_of: int = 0
+    open: set[int] = field(default_factory=set)
+    recent_until: float = -inf
+    """See `RECENT_S`."""
+    values: tuple[int, bytes] | None = None
+    """The number and a key of the last write whose reply had a value, until the shard has heard that it may drop it."""
+    _entered: int = 0
+    """How many writes have a place in the window, and no number yet."""
+    _urgent: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+    _line: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
+    _asking: trio.Lock = field(default_factory=trio.Lock)
+
+    async def enter(self, finder: GroupFinder, *, urgent: bool) -> None:
+        """Wait until a write may `begin`, which it must do at once: there is a place in the window, and the tick is recent.
+        Writes get their places in order, the `urgent` ones first."""
+        if self.is_full:  # always so while others wait
+            await (self._urgent if urgent else self._line).park()
+        else:
+            self._entered += 1
+        try:
+            if trio.current_time() >= self.recent_until:
+                await self._ask_tick(finder)
+        except BaseException:  # tidy: it is raised again
+            self._entered -= 1
+            self._let_in()
+            raise
+        self._entered -= 1
+
+    async def _ask_tick(self, finder: GroupFinder) -> None:
+        """All writes to the shard wait for this request, also those of a lock. So it is always urgent."""
+        async with self._asking:
+            if trio.current_time() >= self.recent_until:
+                reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
+                # A server that does not know this call refuses it. Then the reply to the write tells the tick.
+                self.seen(reply.fields[0] if reply.code is Code.OK and type(reply.fields[0]) is int else 0)
+                self.recent_until = trio.current_time() + RECENT_S
+
+    def _let_in(self) -> None:
+        while (self._urgent or self._line) and not self.is_full:
+            self._entered += 1
+            (self._urgent or self._line).unpark()
+
+    def begin(self) -> SessionHeader:
+        """The header of a new write."""
+        seq = self.next_seq
+        self.next_seq += 1
+        self.open.add(seq)
+        return SessionHeader(self.client, seq, min(self.open), self.as_of)
+
+    def end(self, header: SessionHeader) -> None:
+        """The write will not be sent again."""
+        self.open.discard(header.seq)
+        self._let_in()
+
+    def renew(self, header: SessionHeader) -> SessionHeader:
+        """A new header for a write that had no effect. It keeps its place."""
+        self.open.discard(header.seq)
+        renewed = self.begin()
+        self._let_in()
+        return renewed
+
+    def seen(self, tick: int | None) -> None:
+        """Remember the shard's tick from a reply."""
+        if tick is not None:
+            self.as_of = max(self.as_of, tick)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a new write must wait until another one ends."""
+        return (self.next_seq - min(self.open) if self.open else 0) + self._entered >= WINDOW
+
+
+class ClientSession:
+    """The identity of a client, a random number, and its sessions. It belongs to one process. If a forked process
+    used the same identity, its writes would have the numbers of other writes, and the servers would answer them with
+    the old replies."""
+
+    def __init__(self, rng: Random) -> None:
+        self._begin(rng)
+
+    def _begin(self, rng: Random) -> None:
+        self.client = rng.getrandbits(63) | 1
+        self._process = os.getpid()
+        self._shards: dict[int, ShardSession] = {}
+
+    def of(self, shard: int) -> ShardSession:
+        """The session on `shard`."""
+        if self._process != os.getpid():
+            self._begin(SystemRandom())
+        session = self._shards.get(shard)
+        if session is None:
+            session = self._shards[shard] = ShardSession(self.client)
+        return session
+
+    def kept_values(self) -> list[bytes]:
+        """A key of each shard that still keeps a reply with a value for this process. Any thread may ask."""
+        sessions = list(self._shards.values()) if self._process == os.getpid() else []
+        return [values[1] for session in sessions if (values := session.values) is not None]
+
+
+# --- one write -------------------------------------------------------------------------------------------------------
+
+NO_SESSION = SessionHeader(0, 0, 0, 0)
+"""The header of a write without a session, like those of the labs' clerk."""
+
+
+def check_steps(command: Transact) -> None:
+    """Raise `Refused` if a transaction has too many checks and steps."""
+    count = len(command.checks) + len(command.steps) + len(command.otherwise)
+    if count > MAX_STEPS:
+        raise Refused(f"a transaction of {count} checks and steps; at most {MAX_STEPS}")
+
+
+def encoded(command: KeyCommand) -> bytes:
+    """The command as it is sent. Raises `Refused` if it is too large for any server."""
+    if isinstance(command, Transact):
+        check_steps(command)
+    data = encode_command(command)
+    if len(data) > COMMAND_BYTES_MAX:
+        raise Refused(f"a transaction of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")
+    return data
+
+
+def _has_bytes(result: Any) -> bool:
+    return any(map(_has_bytes, result)) if type(result) is list else type(result) is bytes
+
+
+def result_of(reply: Reply, *, uncertain: bool) -> Any:
+    """The first field of an OK reply. Raises the error that any other reply stands for. `uncertain`: an earlier
+    attempt without a session may have taken effect. Then NO_KEY and VERSION do not prove that nothing was written."""
+    match reply.code:
+        case Code.OK:
+            return reply.fields[0] if reply.fields else None
+        case Code.NO_KEY:
+            raise Maybe("an earlier attempt may have deleted the key") if uncertain else NoKey("no such key")
+        case Code.VERSION:
+            if uncertain:
+                raise Maybe(f"the key has version {reply.fields[0]}; an earlier attempt may have written it")
+            raise VersionMismatch(reply.fields[0])
+        case Code.NO_SPACE:
+            raise Unavailable("the servers are short of disk space: only deletes are accepted")
+        case Code.NOT_A_NUMBER:
+            raise NotANumber(reply.fields[0])
+        case Code.SEVERAL_SHARDS:
+            raise SeveralShards(reply.fields[0])
+        case Code.TOO_LARGE if " would have " in reply.why:  # these words lack the limit, and are fixed: see `reasons`
+            raise Refused(f"{reply.why}; at most {MAX_VALUE_BYTES}")
+        case _:
+            raise Refused(reply.why)
+
+
+class Write:
+    """A write in progress. Each attempt goes to the group that serves the shard at that time. With `resend`, a write
+    without a session that names a version is also sent again after a lost reply. `data` is the encoded command."""
+
+    def __init__(self, command: Command, data: bytes, session: ShardSession | None, resend: bool = False) -> None:
+        self.command = command
+        self._data = data
+        self.session = session
+        self.header = session.begin() if session is not None else NO_SESSION
+        self.attempt_s = ATTEMPT_S
+        self.uncertain = False
+        """An attempt may have taken effect, or may still do so."""
+        by_version = not isinstance(command, KeyCommand) or (
+            not isinstance(command, Transact) and command.version is not None
+        )
+        self.repeatable = session is not None or (resend and by_version)
+
+    async def attempt(self, group: GroupCaller) -> Reply | None:
+        """Send the write once. Returns the reply, or None if it must be sent again. Raises `Maybe` if it may have
+        taken effect and must not be sent again. That is so if its session has expired, or if there is no session and
+        the write could take effect twice."""
+        # If the deadline ends this call, the write may still be on its way.
+        before, self.uncertain = self.uncertain, True
+        try:
+            attempt: Attempt = await group.attempt(
+                Method.WRITE, [*self.header, self._data], self.attempt_s, repeatable=self.session is not None
+            )
+        except Refused:
+            self.uncertain = before
+            raise
+        self.attempt_s = next_attempt_s(self.attempt_s, attempt)
+        self.uncertain = before or attempt.uncertain
+        if attempt.reply is None:
+            if self.uncertain and not self.repeatable:
+                raise Maybe(f"the write was sent without a session, and cannot be repeated: {attempt.why}")
+            return None
+        try:
+            reply = decode_reply(attempt.reply, ok_fields(self.command))
+        except CodecError as error:
+            raise Maybe(f"the write was sent, but group {group.gid} replied in another format: {error}") from error
+        if self.session is not None and reply.tick is not None:
+            self.session.seen(reply.tick)
+            self.session.recent_until = trio.current_time() + RECENT_S
+            if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
+                self._note_values(self.session, reply)
+        if reply.code is Code.SESSION_EXPIRED and self.session is not None:
+            if self.uncertain:
+                raise Maybe("the session expired before the outcome of an earlier attempt was known")
+            self.header = self.session.renew(self.header)
+            return None
+        return reply
+
+    def _note_values(self, session: ShardSession, reply: Reply) -> None:
+        """See `ShardSession.values`."""
+        if session.values is not None and session.values[0] < self.header.acked_below:
+            session.values = None
+        if isinstance(self.command, Transact) and _has_bytes(reply.fields[0]):
+            session.values = max(session.values or (0, b""), (self.header.seq, self.command.key))
+
+    def finish(self, reply: Reply) -> Any:
+        """The new version, or the deleted one, or the results of a transaction. Raises the errors of `result_of`."""
+        if self.uncertain and reply.code in (Code.NO_SPACE, Code.REFUSED):
+            raise Maybe(f"an earlier attempt may have taken effect; this one was refused: {reply.why}")
+        return result_of(reply, uncertain=self.uncertain and self.session is None)
+
+    def end(self) -> None:
+        """No attempt follows."""
+        if self.session is not None:
+            self.session.end(self.header)

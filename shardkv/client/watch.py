@@ -1,0 +1,407 @@
+"""Watch keys from a client: first their present state, then every change.
+
+The client keeps one request open for each shard. The peer answers it when something has changed (`shardkv.machine.watches`). The
+next request of a shard leaves when the caller has taken all changes, so a slow caller gets only the newest state of each
+key, and nothing piles up.
+
+A peer remembers only the last changes of a shard, of all its keys together. So a watch keeps the version of each key that
+its caller has. If a peer cannot continue at its position, the watch reads the keys of this shard again, and passes on
+what differs. The caller gets a reset only if the watch does not know these versions yet, or if the shard has lost writes.
+
+**The rule**: a request of a watch never raises in the client's loop. The caller gets the error.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from threading import Lock
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.session import result_of
+from shardkv.errors import Refused, Unavailable
+from shardkv.protocol import (
+    MAX_KEY_BYTES,
+    MAX_PAGE_ROWS,
+    OK_FIELDS,
+    WATCH_S,
+    Code,
+    Method,
+    Reply,
+    continues,
+    decode_reply,
+    rows_of,
+)
+from shardkv.raftlog.codec import CodecError
+from shardkv.store.records import prefix_stop
+
+if TYPE_CHECKING:
+    from shardkv.client.api import Client, Row, Scan
+
+ASK_AGAIN_S = WATCH_S + 5.0
+"""If there is no answer after this time, the request or its reply is lost."""
+LOOK_S = 0.5
+"""How often a client asks a group who leads, while requests wait there. An election takes about as long."""
+SILENT_S = 2.0
+"""A group that has not said who leads after this time is silent."""
+STEP_S = 10.0
+"""A request that nobody answers ends after this time. It is made again if the caller still waits."""
+REST_S = 0.2
+"""The pause before the keys of a shard are read again, if its peer has continued at no position since the last time."""
+
+_NOWHERE = (1 << 64) - 1
+"""The position of a caller who has only a part of the present state. No peer continues there, so it gives a reset."""
+
+
+class Change(NamedTuple):
+    """The newest state of a key. A removed or missing key has the value None and the version 0.
+
+    If `reset` is true, the other fields are empty: the client may have missed changes, for example because it was away
+    for long. Forget all keys. Their present state follows.
+    """
+
+    key: bytes
+    value: bytes | None
+    version: int
+    reset: bool = False
+
+
+_RESET = Change(b"", None, 0, reset=True)
+
+
+@dataclass(slots=True)
+class _Pages:
+    """A walk through the watched keys of a shard. `position` is where the shard was before, `unseen` has the caller's keys
+    that no page has shown yet."""
+
+    start: bytes
+    position: int = 0
+    unseen: set[bytes] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _Shard:
+    """What a watch knows of one shard."""
+
+    number: int
+    position: int
+    """Where the next request begins."""
+    versions: dict[bytes, int] = field(default_factory=dict)
+    """The keys that the caller has when it has taken all changes."""
+    is_whole: bool = True
+    """False while `versions` may differ from what the caller has."""
+    learning: _Pages | None = None
+    """A watch that continues an earlier one reads the versions beside its other requests. Meanwhile a removed key has
+    the version 0."""
+    comparing: _Pages | None = None
+    was_read: bool = False
+    """The keys were read after `position`, so the next answer may repeat what the caller has."""
+    is_found: bool = False
+    """The group that the router names has answered last time."""
+    may_wait: bool = False
+    """The next request is a WATCH. Otherwise it is a CHANGES."""
+    waiting: trio.CancelScope = field(default_factory=trio.CancelScope)
+    running: set[Callable[..., Any]] = field(default_factory=set)
+
+
+class Watch:
+    """The changes of one key, or of all keys with a prefix, without an end: `async for change in kv.watch(...)`.
+
+    Each key arrives in its newest state; older states may be left out. After an error or a cancelled step, iterate again.
+    """
+
+    def __init__(self, client: Client, prefix: bytes, exact: bool, after: str) -> None:
+        self._caller = client
+        self._client = client.here()
+        self._prefix = prefix
+        self._exact = exact
+        self._stop = prefix + b"\0" if exact and len(prefix) < MAX_KEY_BYTES else prefix_stop(prefix)
+        self._guard = Lock()
+        """For `_ready` and `_known`. The caller may be in another thread than the client's loop."""
+        self._ready: deque[tuple[Change, dict[int, int]]] = deque()
+        """The changes for the caller, each with what it changes in `_known`."""
+        self._known = _positions(after)
+        """Up to where the caller knows each shard."""
+        self._after = dict(self._known)
+        self._shards: dict[int, _Shard] = {}
+        """Empty until the requests begin. After a reset there are new ones, and answers for the old ones are dropped."""
+        self._scan: Scan | None = None
+        self._row: Row | None = None
+        """The last row of the present state so far. It waits here, because the very last one completes the position."""
+        self._arrived = trio.Event()
+        self._failure: Exception | None = None
+        self._filling = trio.Lock()
+
+    @property
+    def position(self) -> str:
+        """Where the caller is. Keep it, and give it to `watch(after=...)` to continue there, also in another process."""
+        with self._guard:
+            return ",".join(f"{shard}:{number}" for shard, number in sorted(self._known.items()))
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        while True:
+            with self._guard:
+                if self._ready:
+                    change, known = self._ready.popleft()
+                    self._known = known if change.reset else self._known | known
+                    return change
+            await self._caller._run(self._fill)
+
+    # --- in the client's loop ----------------------------------------------------------------------------------------
+
+    @property
+    def _is_answered(self) -> bool:
+        """Whether the watch is in touch with the groups of all its shards."""
+        return bool(self._shards) and all(shard.is_found for shard in self._shards.values())
+
+    def _give(self, changes: Sequence[Change], known: dict[int, int]) -> None:
+        """Pass changes on. The caller is at the positions `known` when it has taken them, and all earlier ones."""
+        with self._guard:
+            self._ready.extend((change, {}) for change in changes)
+            if self._ready:
+                change, before = self._ready.pop()
+                self._ready.append((change, before | known))
+            else:
+                self._known |= known
+
+    async def _fill(self) -> None:
+        """Wait until there is a change for the caller."""
+        async with self._filling:
+            while not self._ready:
+                if self._failure is not None:
+                    failure, self._failure = self._failure, None
+                    raise failure
+                if self._client._router.is_closed:  # it starts no more steps
+                    raise RuntimeError("this client is closed")
+                if not self._shards:
+                    await self._begin()
+                elif self._scan is not None:
+                    await self._read_state(self._scan)
+                else:
+                    self._arrived = trio.Event()
+                    for shard in self._shards.values():
+                        self._start(self._follow, shard)
+                        if shard.learning is not None:
+                            self._start(self._learn, shard)
+                    await self._arrived.wait()
+
+    async def _begin(self) -> None:
+        """Find out where to begin. Without a position for each shard, the present state comes first."""
+        client = self._client
+        count = await client._shards(None)
+        numbers = [client._router.shard_of(self._prefix)] if self._exact else list(range(count))
+        if not self._after:
+            self._shards = {
+                n: _Shard(n, await self._present(n, None), was_read=True, is_found=True, may_wait=True) for n in numbers
+            }
+            self._scan = client.scan(start=self._prefix, stop=self._stop, deadline_s=None)
+            if self._exact:
+                self._scan._wanted = {numbers[0]: self._prefix}  # it must not wait for other groups
+        elif set(self._after) == set(numbers) and _NOWHERE not in self._after.values():
+            self._shards = {
+                n: _Shard(n, self._after[n], is_whole=False, learning=_Pages(self._prefix)) for n in numbers
+            }
+        else:
+            self._reset(numbers)
+
+    def _reset(self, numbers: Sequence[int]) -> None:
+        self._shards, self._after = {}, {}
+        with self._guard:
+            self._ready.clear()
+            self._ready.append((_RESET, dict.fromkeys(numbers, _NOWHERE)))
+
+    async def _present(self, number: int, deadline_s: float | None) -> int:
+        """The present position of a shard."""
+        args = [number, self._prefix, self._exact, None]
+        reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
+        return int(result_of(reply, uncertain=False))
+
+    async def _read_state(self, scan: Scan) -> None:
+        """Take the next key of the present state."""
+        row = await anext(scan, None)
+        before, self._row = self._row, row
+        changes = [] if before is None else [Change(*before)]
+        if row is None:
+            self._scan = None
+            if self._exact and before is None:
+                changes.append(Change(self._prefix, None, 0))
+            self._give(changes, {number: shard.position for number, shard in self._shards.items()})
+            return
+        self._shards[self._client._router.shard_of(row.key)].versions[row.key] = row.version
+        if changes:
+            self._give(changes, dict.fromkeys(self._shards, _NOWHERE))
+
+    # --- the requests of a shard -------------------------------------------------------------------------------------
+
+    def _start(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
+        """Run a step beside the caller, unless it runs already."""
+        if step not in shard.running:
+            shard.running.add(step)
+            self._client._router.rpc.start_soon(partial(self._do, step, shard))
+
+    async def _do(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
+        try:
+            try:
+                await step(shard)
+            except Unavailable:
+                await trio.sleep(REST_S)
+        except trio.Cancelled:  # the client starts no more steps, so nothing else would wake the caller
+            self._failure = RuntimeError("this client is closed")
+            raise
+        except CodecError as error:
+            self._failure = Refused(f"the server replied in another format: {error}")
+        except Exception as error:  # noqa: BLE001  # tidy: the caller gets it
+            self._failure = error
+        finally:
+            shard.running.discard(step)
+            self._arrived.set()
+
+    def _is_current(self, shard: _Shard) -> bool:
+        return self._shards.get(shard.number) is shard
+
+    async def _follow(self, shard: _Shard) -> None:
+        """Get the next changes."""
+        if shard.comparing is not None:
+            await self._compare(shard, shard.comparing)
+            return
+        reply = await (self._wait(shard) if shard.may_wait else self._ask(shard))
+        if reply is None or not self._is_current(shard):
+            return
+        if reply.code is not Code.BEHIND:
+            self._take(shard, int(result_of(reply, uncertain=False)), list(rows_of(reply.fields[1])))
+            if not (shard.may_wait or reply.fields[1]):
+                await trio.sleep(REST_S)
+        elif shard.is_whole and continues(shard.position, reply.fields[0]):
+            shard.comparing = _Pages(self._prefix, reply.fields[0], set(shard.versions))
+            await trio.sleep(REST_S if shard.was_read else 0)
+        else:
+            self._reset(list(self._shards))
+
+    async def _ask(self, shard: _Shard) -> Reply | None:
+        """Find the group as every call does, and ask for the changes so far. None if the peer is too old for that."""
+        has_learned = shard.learning is None
+        args = [shard.number, self._prefix, self._exact, shard.position]
+        reply = await self._client._read(Method.CHANGES, args, shard.number, STEP_S)
+        if reply.code in (Code.BAD_REQUEST, Code.DENIED):
+            await self._present(shard.number, STEP_S)
+            shard.is_found = shard.may_wait = True
+            return None
+        if has_learned and reply.code is Code.OK and reply.fields[2]:
+            shard.is_whole = True
+        shard.is_found, shard.may_wait = True, shard.is_whole or shard.learning is not None
+        return reply
+
+    async def _wait(self, shard: _Shard) -> Reply | None:
+        """Wait at the leader for a change. None if it does not answer, or does not serve the shard."""
+        args = [shard.number, self._prefix, self._exact, shard.position]
+        group = self._client._router.group(shard.number, ahead=False)
+        if group is not None:
+            with self._client._lookouts.waiting_at(group) as shard.waiting:
+                attempt = await group.attempt(Method.WATCH, args, ASK_AGAIN_S, late_s=LOOK_S)
+                if attempt.reply is not None and attempt.reply[:1] != [Code.WRONG_GROUP]:
+                    return decode_reply(attempt.reply, OK_FIELDS[Method.WATCH])
+        shard.is_found = shard.may_wait = False
+        return None
+
+    def _take(self, shard: _Shard, position: int, rows: list[tuple[bytes, bytes | None, int]]) -> None:
+        versions = shard.versions
+        changes = [Change(*row) for row in rows if not shard.was_read or versions.get(row[0], 0) != row[2]]
+        for key, _, version, _ in changes:
+            if version or shard.learning is not None:
+                versions[key] = version
+            else:
+                versions.pop(key, None)
+        shard.position, shard.was_read = position, False
+        self._give(changes, {shard.number: position})
+
+    async def _page(self, shard: _Shard, pages: _Pages) -> tuple[list[Row], bool]:
+        """The next rows of a walk, and whether they are the last."""
+        rows, after = await self._client._page(shard.number, pages.start, self._stop, MAX_PAGE_ROWS, STEP_S)
+        pages.start = after or pages.start
+        return rows, after is None
+
+    async def _compare(self, shard: _Shard, pages: _Pages) -> None:
+        """Pass on how the next page differs from what the caller has."""
+        rows, is_last = await self._page(shard, pages)
+        if not self._is_current(shard):
+            return
+        changes = [Change(*row) for row in rows if shard.versions.get(row.key) != row.version]
+        shard.versions.update((change.key, change.version) for change in changes)
+        pages.unseen.difference_update(row.key for row in rows)
+        if is_last:
+            for key in sorted(pages.unseen):
+                del shard.versions[key]
+                changes.append(Change(key, None, 0))
+            shard.position, shard.comparing, shard.was_read = pages.position, None, True
+        self._give(changes, {shard.number: shard.position})
+
+    async def _learn(self, shard: _Shard) -> None:
+        """Note the versions of the next page. A key has this version in the caller's copy, too, unless it has changed since
+        the watch began. Then `_take` has the last word."""
+        assert shard.learning is not None
+        rows, is_last = await self._page(shard, shard.learning)
+        for row in rows:
+            shard.versions.setdefault(row.key, row.version)
+        if is_last:
+            shard.versions = {key: version for key, version in shard.versions.items() if version}
+            shard.learning, shard.may_wait = None, False
+            shard.waiting.cancel()
+
+
+def _positions(after: str) -> dict[int, int]:
+    if not isinstance(after, str):
+        raise TypeError(f"the position of a watch is a str, not {after!r:.60}")
+    with suppress(ValueError):
+        found = {int(shard): int(number) for shard, number in (item.split(":") for item in after.split(",") if after)}
+        if all(0 <= number <= _NOWHERE for number in found.values()):
+            return found
+    raise ValueError(f"not the position of a watch: {after!r:.60}")
+
+
+class Lookouts:
+    """Ends the requests of a client that wait at a peer which does not lead. Nobody would answer them if its machine is
+    gone. One task for each group asks who leads, however many requests wait there."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[GroupCaller, dict[trio.CancelScope, str]] = {}
+        """For each group that has a task: the requests, and where each was sent."""
+
+    @contextmanager
+    def waiting_at(self, group: GroupCaller) -> Iterator[trio.CancelScope]:
+        """For a block that makes one attempt. It is cancelled if another peer leads, or if the group is silent."""
+        if group not in self._waiting:
+            self._waiting[group] = {}
+            group.rpc.start_soon(partial(self._look, group))
+        waiting = self._waiting[group]
+        with trio.CancelScope() as scope:
+            waiting[scope] = group.likely_leader
+            try:
+                yield scope
+            finally:
+                del waiting[scope]
+
+    async def _look(self, group: GroupCaller) -> None:
+        waiting = self._waiting[group]
+        try:
+            await trio.sleep(LOOK_S)
+            while waiting:
+                try:
+                    await group.call(Method.TTL, [b""], deadline_s=SILENT_S)  # only a leader replies, with a few bytes
+                    leader = group.likely_leader
+                except Exception:  # noqa: BLE001  # tidy: the next request of each watch meets it, too
+                    leader = None
+                for scope, peer in list(waiting.items()):
+                    if peer != leader:
+                        scope.cancel()
+                await trio.sleep(LOOK_S)
+        finally:
+            del self._waiting[group]

@@ -1,0 +1,387 @@
+"""`GroupMachine`: the state machine of a shard group (MIT 6.5840 lab 5, "shardgrp").
+
+Shards move to the group, are served, and move away. The table in `shardkv.machine.shards` decides what each command does in
+each state of a shard; this module does it.
+
+**The rule**: a command touches a limited number of rows, however large the shard is. The rows of a copy get a new
+*incarnation*, so they are separate from all others. To install the copy only changes the shard's record. To delete a
+shard marks its incarnation as garbage, and `background` removes the rows step by step.
+
+    shards                     shard u16      see `shardkv.machine.shards`
+    rows, expiry                              see `shardkv.machine.versioned`
+    sessions, session_order                   see `shardkv.raftlog.sessions`
+    garbage                    scope          empty; the rows and sessions of this incarnation are to be removed
+    group                      "format"       CBOR [format version, number of shards]
+
+A command takes effect completely or not at all, also if the peer crashes. Each row belongs to an incarnation that is
+in use or in `garbage`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS, shard_of
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import Control, VersionedMachine
+from shardkv.machine.shards import (
+    NO_SHARD,
+    TABLE,
+    Action,
+    Event,
+    ShardRecord,
+    State,
+    brought_by,
+    incarnation_of,
+    relation,
+    restarts_of,
+    scope_of,
+)
+from shardkv.protocol import (
+    MAX_COPY_ROWS,
+    MAX_ENTRIES_BYTES,
+    MAX_KEY_BYTES,
+    MAX_PAGE_BYTES,
+    MAX_VALUE_BYTES,
+    Code,
+    DeleteShard,
+    Freeze,
+    Install,
+    InstallChunk,
+    Keep,
+    Revoke,
+    Summary,
+    bad_request,
+    checked_int,
+    checked_num,
+    checked_position,
+    decode_entries,
+    encode_entries,
+    error,
+    first_count,
+)
+from shardkv.raftlog import sessions
+from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.machine import mypyc_attr
+from shardkv.raftlog.sessions import BadSession, decode_session
+from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop
+
+GARBAGE = "garbage"
+GROUP = "group"
+
+FORMAT = 1
+"""The version of all these tables together."""
+
+RESTARTS_MAX = 1000
+"""How often the copy of a shard may start again within one change."""
+
+_FORMAT_KEY = b"format"
+_ROW = b"\0"
+_SESSION = b"\1"
+_ENTRY_OVERHEAD_BYTES = 16
+
+_EVENTS: dict[type, Event] = {
+    Freeze: Event.FREEZE,
+    InstallChunk: Event.CHUNK,
+    Install: Event.INSTALL,
+    DeleteShard: Event.DELETE,
+    Keep: Event.KEEP,
+    Revoke: Event.REVOKE,
+}
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class GroupMachine(VersionedMachine):
+    """The state machine of one shard group. In the beginning it owns no shard.
+
+    `shards` is the number of shards of the cluster. It is stored with the first shard. If the machine is later used
+    with another number, it raises `FormatMismatch`.
+    """
+
+    def __init__(self, shards: int = NSHARDS) -> None:
+        super().__init__()
+        self.tables = (*self.tables, GARBAGE, GROUP)
+        if not 1 <= shards <= MAX_SHARDS:
+            raise ValueError(f"{shards} shards; there must be 1..{MAX_SHARDS}")
+        self._shards = shards
+        self._checked = False
+
+    def shard_count(self, txn: ReadTxn) -> int:
+        """The number of shards. Raises `FormatMismatch` if the disk has another number, or a newer format."""
+        if not self._checked:
+            stored = stored_shards(txn)
+            if stored is not None and stored != self._shards:
+                raise FormatMismatch(
+                    f"the group was made with {stored} shards; this peer is started with {self._shards}"
+                )
+            self._checked = stored is not None
+        return self._shards
+
+    def missing(self) -> ShardRecord:
+        """The shard was never here."""
+        return NO_SHARD
+
+    # --- moving shards -----------------------------------------------------------------------------------------------
+
+    def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
+        """Do what the table says for this command. Returns the reply."""
+        try:
+            shard = self.checked_shard(txn, command.shard)
+            entries = self._checked_chunk(txn, command) if isinstance(command, InstallChunk) else []
+        except CodecError as problem:
+            return bad_request(problem)
+        record = self.record(txn, shard)
+        event = _EVENTS[type(command)]
+        action = TABLE[record.state, event, relation(command.num, record.num)]
+        match action:
+            case Action.STALE:
+                return error(Code.STALE, record.num)
+            case Action.GONE:
+                return error(Code.GONE)
+            case Action.INSTALLED:
+                return error(Code.INSTALLED)
+            case Action.REFUSE:
+                what = f"{event.name.lower()} of shard {shard} at num {command.num}"
+                return error(Code.REFUSED, f"{what}: it is {record.state.name.lower()} at num {record.num}")
+            case Action.STAGE | Action.INSTALL_ANEW:
+                self._ensure_format(txn)
+                record = self._stage_anew(txn, shard, record, incarnation_of(command.num), command.num)
+            case Action.DELETE:
+                if record.state is State.SERVING and brought_by(record) != command.num:
+                    return error(Code.REFUSED, f"shard {shard} is served, and did not come with change {command.num}")
+                self._ensure_format(txn)
+                if record.state not in (State.ABSENT, State.DELETED):
+                    self._retire(txn, shard, record)
+                gone = ShardRecord(State.DELETED, command.num, record.incarnation)
+                self.put_record(txn, shard, gone._replace(gid=record.gid, addresses=record.addresses))
+        match command:
+            case Freeze():
+                if action is Action.FREEZE:
+                    if command.gid == NOBODY and record.rows:
+                        return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
+                    record = _as_of(record, now_ms)._replace(
+                        state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
+                    )
+                    self.put_record(txn, shard, record)
+                elif command.level > FIRST_LEVEL:  # the reply to a repeat has the present time, and nothing changes
+                    record = _as_of(record, now_ms)
+                return [int(Code.OK), list(summary_of(txn, shard, record))]
+            case InstallChunk():
+                return self._stage(txn, shard, record, command.after, entries)
+            case Install():
+                return (
+                    [int(Code.OK)]
+                    if action is Action.AGAIN
+                    else self._install(txn, shard, record, command.summary, now_ms)
+                )
+            case DeleteShard() | Revoke():
+                return [int(Code.OK)]
+            case Keep():
+                if action is Action.KEEP:
+                    self._keep(txn, shard, record, command.num)
+                return [int(Code.OK)]
+
+    def _keep(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
+        if record.state is State.FROZEN:
+            # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that no
+            # token of a lock comes twice, and its watchers start again.
+            changes = max(record.changes, first_count(num))
+            record = record._replace(changes=changes, removed=changes)
+            self._recent.pop(shard, None)
+        self.put_record(txn, shard, record._replace(state=State.SERVING, num=num, gid=None, addresses=()))
+
+    def _stage_anew(self, txn: WriteTxn, shard: int, record: ShardRecord, incarnation: int, num: int) -> ShardRecord:
+        if record.state in (State.STAGING, State.FROZEN):
+            self._retire(txn, shard, record)
+        fresh = ShardRecord(State.STAGING, num, incarnation)
+        self.put_record(txn, shard, fresh)
+        return fresh
+
+    def _retire(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
+        txn.put(GARBAGE, scope_of(shard, record), b"")
+
+    def _checked_chunk(self, txn: ReadTxn, chunk: InstallChunk) -> list[tuple[bytes, bytes]]:
+        """The entries of a chunk. Raises `CodecError` if one of them cannot belong to this shard; then none of them
+        is stored."""
+        entries = decode_entries(chunk.entries)
+        shards = self.shard_count(txn)
+        for position, payload in entries:
+            kind, name = position[:1], position[1:]
+            if kind == _ROW and len(name) <= MAX_KEY_BYTES:
+                if shard_of(name, shards) != chunk.shard or not versioned.is_row(payload, MAX_VALUE_BYTES):
+                    raise CodecError(f"not a row of shard {chunk.shard}: {name!r:.60}")
+            elif kind == _SESSION and len(name) == 16:
+                if len(payload) > MAX_ENTRIES_BYTES:
+                    raise CodecError(f"a reply of {len(payload)} bytes")
+            elif kind == _SESSION and len(name) == 8:
+                try:
+                    decode_session(payload)
+                except BadSession as problem:
+                    raise CodecError(str(problem)) from problem
+            else:
+                raise CodecError(f"not the position of an entry: {position!r:.60}")
+        if entries and entries[0][0] <= chunk.after:
+            raise CodecError("the entries of a chunk do not follow its position")
+        return entries
+
+    def _stage(
+        self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, entries: list[tuple[bytes, bytes]]
+    ) -> list[Any]:
+        if after != record.position:
+            return error(Code.RESUME, record.position)
+        if not entries:
+            return [int(Code.OK), record.position]
+        contents = versioned.Contents(shard, record)
+        found = []
+        for position, payload in entries:
+            name = position[1:]
+            if position[:1] == _ROW:
+                contents.replace(txn, name, None, payload)
+            else:
+                found.append((name, payload))
+        if found:
+            sessions.import_sessions(txn, contents.scope, found)
+        last = entries[-1][0]
+        self.put_record(txn, shard, contents.record()._replace(position=last))
+        return [int(Code.OK), last]
+
+    def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
+        """Serve the copy, if its summary is the one that the source sent."""
+        if record.position < wanted.last:
+            return error(Code.RESUME, record.position)
+        record = record._replace(changes=wanted.changes, removed=wanted.removed, time_ms=wanted.time_ms)
+        staged = summary_of(txn, shard, record)._replace(tick=wanted.tick, horizon=wanted.horizon)
+        if staged != wanted:
+            restarts = restarts_of(record) + 1
+            if restarts <= RESTARTS_MAX:
+                self._stage_anew(txn, shard, record, incarnation_of(record.num, restarts), record.num)
+            return error(
+                Code.REFUSED,
+                f"shard {shard}: {staged.rows} rows, {staged.sessions} sessions staged, not the source's "
+                f"{wanted.rows}, {wanted.sessions}, or their contents differ; the copy starts again",
+            )
+        scope = scope_of(shard, record)
+        sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)
+        ahead_ms = wanted.time_ms - now_ms if wanted.time_ms else 0
+        self.put_record(txn, shard, record._replace(state=State.SERVING, position=b"", ahead_ms=ahead_ms))
+        return [int(Code.OK)]
+
+    def _ensure_format(self, txn: WriteTxn) -> None:
+        if stored_shards(txn) is None:
+            txn.put(GROUP, _FORMAT_KEY, dumps([FORMAT, self._shards]))
+
+    # --- reading a frozen shard --------------------------------------------------------------------------------------
+
+    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+        """The reply to READ_SHARD: the entries after position `after`, first rows, then sessions. Raises
+        `CodecError`.
+
+        A frozen shard does not change. So all peers that have applied the freeze return the same page.
+        """
+        shard = self.checked_shard(txn, shard)
+        checked_num(num)
+        checked_position(after)
+        max_bytes = min(checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page"), MAX_PAGE_BYTES)
+        record = self.record(txn, shard)
+        if record.num < num:
+            return error(Code.NOT_YET, num)
+        if record.num > num:
+            return error(Code.STALE, record.num)
+        if record.state is State.DELETED:
+            return error(Code.GONE)
+        if record.state is not State.FROZEN:
+            return error(
+                Code.REFUSED, f"shard {shard} is {record.state.name.lower()} at num {num}: nothing to hand over"
+            )
+        entries = entries_after(txn, scope_of(shard, record), after)
+        return page_reply(summary_of(txn, shard, record), entries, after, max_bytes)
+
+    # --- garbage -----------------------------------------------------------------------------------------------------
+
+    def background(self, txn: WriteTxn, budget: int) -> bool:
+        """Remove up to `budget` rows of garbage. See `StateMachine.background`."""
+        first = txn.last(GARBAGE)
+        if first is None:
+            return False
+        scope = first[0]
+        removed = txn.delete_range(versioned.ROWS, scope, prefix_stop(scope), limit=budget)
+        if removed < budget:
+            removed += txn.delete_range(versioned.EXPIRY, scope, prefix_stop(scope), limit=budget - removed)
+        if removed < budget:
+            removed += sessions.drop_sessions(txn, scope, budget - removed)
+        if removed < budget:
+            txn.delete(GARBAGE, scope)
+        return txn.last(GARBAGE) is not None
+
+
+def _as_of(record: ShardRecord, now_ms: int) -> ShardRecord:
+    """The record of a shard that moves away. If it has had keys that expire, its time goes along."""
+    return record._replace(time_ms=max(record.time_ms, now_ms + record.ahead_ms)) if record.time_ms else record
+
+
+def stored_shards(txn: ReadTxn) -> int | None:
+    """The number of shards that was stored; None before the first shard came. Raises `FormatMismatch` if the format
+    is newer."""
+    payload = txn.get(GROUP, _FORMAT_KEY)
+    if payload is None:
+        return None
+    try:
+        version, shards = array(loads(payload), 2)
+        if version != FORMAT:
+            raise FormatMismatch(f"the group's tables have format {version!r:.20}; this is format {FORMAT}")
+        return checked_int(shards, 1, MAX_SHARDS, "the number of shards")
+    except CodecError as problem:
+        raise CorruptRecord(GROUP, _FORMAT_KEY, str(problem)) from problem
+
+
+def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
+    """What the shard contains, or its unfinished copy."""
+    scope = scope_of(shard, record)
+    found = sessions.counters(txn, scope)
+    if record.state is State.STAGING:
+        last = record.position
+    else:
+        client = sessions.last_session(txn, scope) if found.sessions else None
+        key = versioned.last_key(txn, scope) if client is None and record.rows else None
+        last = _SESSION + client if client is not None else b"" if key is None else _ROW + key
+    return Summary(
+        record.rows,
+        record.size,
+        record.digest,
+        found.sessions,
+        found.digest,
+        found.tick,
+        found.horizon,
+        record.changes,
+        record.removed,
+        record.time_ms,
+        last,
+    )
+
+
+def page_reply(summary: Summary, entries: Iterable[tuple[bytes, bytes]], after: bytes, max_bytes: int) -> list[Any]:
+    """The OK reply to READ_SHARD, with as many of the entries as fit. They follow position `after`."""
+    page: list[tuple[bytes, bytes]] = []
+    size = 0
+    for position, payload in entries:
+        size += len(position) + len(payload) + _ENTRY_OVERHEAD_BYTES
+        if page and (size > max_bytes or len(page) >= MAX_COPY_ROWS):
+            break
+        page.append((position, payload))
+    last = page[-1][0] if page else after
+    return [int(Code.OK), list(summary), encode_entries(page), last, last < summary.last]
+
+
+def entries_after(txn: ReadTxn, scope: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """The (position, payload) entries after position `after`, in order."""
+    if after[:1] <= _ROW:
+        start = scope + after[1:] + b"\0" if after else scope
+        for key, payload in versioned.rows_from(txn, scope, start, prefix_stop(scope)):
+            yield _ROW + key, payload
+    client = after[1:] if after[:1] == _SESSION else None
+    if after[:1] <= _SESSION:
+        for name, payload in sessions.export_sessions(txn, scope, client):
+            yield _SESSION + name, payload

@@ -1,0 +1,544 @@
+"""The state machines for versioned keys and values. `VersionedMachine` is what they share. `KvMachine` is the one for
+kvsrv and kvraft; `shardkv.machine.group_machine` has the one for shard groups.
+
+**The rules**:
+
+* All calls are synchronous and deterministic: all peers get the same state.
+* `apply` and `read` never fail because of their input. If the bytes are not a valid command or call, the reply says
+  so.
+* The state is in the tables. A machine remembers decoded records only to save time, and checks them against the
+  stored bytes. Two threads may use it at the same time.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from shardkv.config import shard_of
+from shardkv.machine import reasons, versioned
+from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
+from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
+from shardkv.protocol import (
+    MAX_KEY_BYTES,
+    MAX_PAGE_BYTES,
+    MAX_PAGE_ROWS,
+    Code,
+    Command,
+    Delete,
+    DeleteShard,
+    DeleteStep,
+    Expire,
+    ExpireStep,
+    Freeze,
+    Handover,
+    Install,
+    InstallChunk,
+    Keep,
+    KeyCommand,
+    Method,
+    Put,
+    Revoke,
+    SeveralShards,
+    Tag,
+    Transact,
+    bad_request,
+    checked_int,
+    checked_key,
+    checked_shard,
+    decode_command,
+    encode_command,
+    error,
+    moves_shards,
+)
+from shardkv.raftlog import sessions
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
+from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
+from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.store.records import u16
+
+Control = Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke
+"""The commands that move shards."""
+
+EXPIRE_ROWS = 256
+"""The most rows that one EXPIRE removes. That takes a few milliseconds."""
+
+EXPIRE_EVERY_MS = 50
+"""The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
+
+HEAVY = 16
+"""The weight of a transaction. A short one can rewrite `MAX_WORK_BYTES`, which takes about 20 ms."""
+
+DUE = error(Code.LATER)
+"""The result of a read that must wait for an EXPIRE (`versioned.Due`). It is known by its identity."""
+
+_DESCRIBED = (State.SERVING, State.FROZEN)
+_SMALL = frozenset(
+    bytes((tag,)) for tag in (Tag.DELETE, Tag.EXPIRE, Tag.FREEZE, Tag.INSTALL, Tag.DELETE_SHARD, Tag.KEEP, Tag.REVOKE)
+)
+_SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
+_EXPIRE = encode_command(Expire())
+_TRANSACT = bytes((Tag.TRANSACT,))
+_LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
+_SHRINKING = (DeleteStep, ExpireStep)
+_WORDS = {
+    SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
+    SessionRefusal.WINDOW_FULL: "too many operations of the client are open",
+}
+
+
+class ShardStatus(NamedTuple):
+    """The state of a shard: a row of STATUS, in this order. `size` is in bytes. `gid` is the group that the shard
+    went to."""
+
+    shard: int
+    state: str
+    num: int
+    gid: int | None
+    rows: int
+    size: int
+    sessions: int
+    tick: int
+
+
+class _Place(NamedTuple):
+    """A shard's record, stored and decoded, and the scope of its rows."""
+
+    payload: bytes
+    record: ShardRecord
+    scope: bytes
+
+
+def _grows(command: Transact) -> bool:
+    steps = (*command.steps, *command.otherwise)
+    return any(_grows(step) if isinstance(step, Transact) else not isinstance(step, _SHRINKING) for step in steps)
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class VersionedMachine:
+    """A `StateMachine` for rows in shards. The subclasses say which shards there are, and how they move."""
+
+    settles_late: bool = True
+    _alarm_checks_time = True
+    """The command of `alarm` does nothing before its time, so a leader may propose it earlier."""
+
+    def __init__(self) -> None:
+        self.tables: tuple[str, ...] = (SHARDS, versioned.ROWS, versioned.EXPIRY, *sessions.TABLES)
+        self._places: dict[int, _Place] = {}
+        self._changing: dict[int, versioned.Contents] = {}
+        """The shards whose records `settle` must write."""
+        self._last: tuple[bytes, Command | CodecError, int] = b"", CodecError("no command"), 0
+        """The last result of `_decode`: `scope` and `apply` need the same command one after the other."""
+        self._next_expiry_ms = versioned.NEVER_MS
+        """The time of the next alarm, in the state `_alarm_view`."""
+        self._alarm_view: ReadTxn | None = None
+        self._expire_after_ms = 0
+        self._recent: dict[int, RecentKeys] = {}
+        self.watchers: Watchers | ChangesElsewhere | None = None
+        """The server's requests that wait for a change."""
+
+    # --- what the subclasses define ----------------------------------------------------------------------------------
+
+    def shard_count(self, txn: ReadTxn) -> int:
+        """The number of shards of the cluster. It never changes."""
+        raise NotImplementedError
+
+    def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
+        """Apply a command that moves a shard. `now_ms` is the group's time. Returns the reply."""
+        raise NotImplementedError
+
+    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+        """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
+        raise NotImplementedError
+
+    def missing(self) -> ShardRecord:
+        """The record of a shard that has none."""
+        raise NotImplementedError
+
+    # --- StateMachine ------------------------------------------------------------------------------------------------
+
+    def moves_shards(self, command: bytes) -> bool:
+        """Whether only the controllers may send this command."""
+        return moves_shards(command)
+
+    def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
+        """The scope of the shard that a put or delete is for, if this group serves it. Otherwise None: the reply
+        "wrong group" says nothing about the operation, so no session may remember it."""
+        _, found, shard = self._decode(txn, command)
+        if type(found) not in versioned.APPLY:
+            return None
+        contents = self._changing.get(shard)
+        if contents is not None:
+            return contents.scope
+        _, record, scope = self._place(txn, shard)
+        return scope if record.state is _SERVING else None
+
+    def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
+        """See `StateMachine.apply`. The reply is encoded."""
+        _, found, shard = self._decode(txn, command)
+        if isinstance(found, CodecError):
+            return dumps(bad_request(found))
+        if isinstance(found, KeyCommand):
+            contents = self._changing.get(shard) or self._begin(txn, shard)
+            if isinstance(contents, ShardRecord):
+                return dumps(wrong_group(contents))
+            before = contents.changes
+            reply = versioned.APPLY[type(found)](txn, contents, found, at.time_ms + contents.ahead_ms)
+            if contents.changes != before:
+                self._tell(shard, contents, contents.changes - before)
+            if contents.next_expiry_ms - contents.ahead_ms < self._next_expiry_ms:
+                self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
+            if tick is not None:
+                reply.append(tick)
+            if type(found) is not Transact:
+                return dumps_numbers(reply)
+            return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+        if isinstance(found, Handover) and found.level != at.level:
+            why = (
+                f"this group is at level {at.level} and the move at level {found.level}: no shard moves between levels"
+            )
+            return dumps(error(Code.BAD_REQUEST, why))
+        self._alarm_view = None
+        if isinstance(found, Expire):
+            more = self._expire(txn, at.time_ms)
+            self._expire_after_ms = 0 if more else at.time_ms + EXPIRE_EVERY_MS
+            if more:
+                self._alarm_view, self._next_expiry_ms = txn, 0
+            return dumps([int(Code.OK), more])
+        reply = self.control(txn, found, at.time_ms)
+        if self.watchers is not None:
+            self.watchers.look_again(found.shard)
+        return dumps(reply)
+
+    def for_client(self, reply: bytes) -> bytes:
+        """A reply of `apply` as it is sent."""
+        return reasons.worded(reply)
+
+    def _begin(self, txn: ReadTxn, shard: int) -> versioned.Contents | ShardRecord:
+        """The contents of a shard, to change them. If this group does not serve it, only its record."""
+        record = self.record(txn, shard)
+        if record.state is not _SERVING:
+            return record
+        recent = self._recent.get(shard)
+        if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):
+            recent = self._recent[shard] = RecentKeys(scope_of(shard, record), record.changes)
+        contents = self._changing[shard] = versioned.Contents(shard, record, recent)
+        return contents
+
+    def settle(self, txn: WriteTxn) -> None:
+        """Write the records of the shards whose rows have changed."""
+        for shard, contents in self._changing.items():
+            self.put_record(txn, shard, contents.record())
+        self._changing.clear()
+
+    # --- expiry ------------------------------------------------------------------------------------------------------
+
+    def _expiries(self, txn: ReadTxn) -> list[tuple[int, int]]:
+        """The shards that are served here and have keys that expire, and when the first one does, in the group's time. A key
+        that has expired already counts as 0."""
+        served = []
+        for scope, first in versioned.first_expiries(txn):
+            shard = int.from_bytes(scope[:2], "big")
+            _, record, present = self._place(txn, shard)
+            if present == scope and record.state is _SERVING:
+                served.append((shard, 0 if first <= record.time_ms else first - record.ahead_ms))
+        return served
+
+    def _expire(self, txn: WriteTxn, now_ms: int) -> bool:
+        """Let keys expire whose time has come. In all shards at once, but only a limited number of rows is removed.
+        True if more are left."""
+        left, more = EXPIRE_ROWS, False
+        for shard, first in self._expiries(txn):
+            if first <= now_ms:
+                contents = self._begin(txn, shard)
+                assert isinstance(contents, versioned.Contents)
+                removed, rest = versioned.expire(txn, contents, now_ms + contents.ahead_ms, left)
+                left, more = left - removed, more or rest
+                self._tell(shard, contents, removed)
+        return more
+
+    def alarm(self, txn: ReadTxn) -> Alarm | None:
+        """When the next key expires, or earlier."""
+        if self._alarm_view is not txn:
+            self._alarm_view = txn
+            self._next_expiry_ms = min((first for _, first in self._expiries(txn)), default=versioned.NEVER_MS)
+        if self._next_expiry_ms == versioned.NEVER_MS:
+            return None
+        return Alarm(max(self._next_expiry_ms, self._expire_after_ms), _EXPIRE)
+
+    def _tell(self, shard: int, contents: versioned.Contents, count: int) -> None:
+        """Wake the requests that wait for the last `count` changes."""
+        if self.watchers is not None and self.watchers.waiting:
+            self.watchers.changed(shard, contents.recent.newest(count), contents.changes)
+
+    def grows(self, command: bytes) -> bool:
+        """See `StateMachine.grows`. False for deletes and for most commands that move shards. The second byte of a
+        command is its tag, so only transactions are decoded."""
+        if command[1:2] == _TRANSACT:
+            try:
+                found = decode_command(command)
+            except CodecError:
+                return False
+            return isinstance(found, Transact) and _grows(found)
+        return command[1:2] not in _SMALL
+
+    def weight(self, command: bytes) -> int:
+        """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""
+        return 1 if command[:2] in _LIGHT else HEAVY
+
+    def refuse(self, why: SessionRefusal, tick: int) -> bytes:
+        """See `StateMachine.refuse`."""
+        if why is SessionRefusal.EXPIRED:
+            return dumps([*error(Code.SESSION_EXPIRED), tick])
+        return dumps([*error(Code.REFUSED, _WORDS[why]), tick])
+
+    def background(self, txn: WriteTxn, budget: int) -> bool:
+        """Nothing to do."""
+        return False
+
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        """A hash of 16 bytes over the records and the sessions of all shards. It does not depend on how a shard came
+        here: incarnations and unfinished copies are left out."""
+        shards = self.shard_count(txn)
+        digest = blake2b(dumps([shards]), digest_size=16)
+        for shard in range(shards):
+            record = self.record(txn, shard)
+            items: list[Any] = [shard, int(record.state), record.num, record.gid, list(record.addresses)]
+            if record.state in _DESCRIBED:
+                found = sessions.counters(txn, scope_of(shard, record))
+                items += [record.rows, record.size, record.digest, record.changes, record.removed]
+                items += [record.time_ms, record.ahead_ms]
+                items += [found.tick, found.horizon, found.sessions, found.digest]
+            digest.update(dumps(items))
+        return digest.digest()
+
+    # --- reads, each checks the shard's owner in the view that it reads ----------------------------------------------
+
+    def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
+        """The reply to a method that reads, from the view `txn`. `now_ms` is the group's time. If the read
+        finds a key that must expire by then, the result is `DUE`.
+
+        All but READ_SHARD and STATUS need the latest view of the leader. These two work in any view of any peer.
+        """
+        try:
+            if method == _GET:
+                return self.get(txn, array(args, 1)[0], now_ms)
+            match method:
+                case Method.GET_MANY:
+                    return self.get_many(txn, array(args, 1)[0], now_ms)
+                case Method.SCAN:
+                    shard, start, stop, limit, max_bytes = array(args, 5)
+                    return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
+                case Method.READ_SHARD:
+                    return self.read_shard(txn, *array(args, 4))
+                case Method.TTL:
+                    return self.ttl(txn, array(args, 1)[0], now_ms)
+                case Method.WATCH | Method.CHANGES:
+                    shard, prefix, exact, after = array(args, 4)
+                    answer = self.watch if method == Method.WATCH else self.changes
+                    return answer(txn, shard, prefix, exact, after, now_ms)
+                case Method.TICK:
+                    _, record, scope = self._place(txn, self.checked_shard(txn, *array(args, 1)))
+                    tick = sessions.counters(txn, scope).tick
+                    return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
+                case Method.STATUS:
+                    array(args, 0)
+                    return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]
+                case _:
+                    return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
+        except CodecError as problem:
+            return bad_request(problem)
+        except versioned.Due:
+            return DUE
+
+    def get(self, txn: ReadTxn, key: Any, now_ms: int = 0) -> list[Any]:
+        """The reply to GET. Raises `CodecError` if `key` is not a key."""
+        shard = shard_of(checked_key(key), self.shard_count(txn))
+        _, record, scope = self._place(txn, shard)
+        if record.state is not _SERVING:
+            return wrong_group(record)
+        return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
+
+    def ttl(self, txn: ReadTxn, key: Any, now_ms: int) -> list[Any]:
+        """The reply to TTL. Raises `CodecError`."""
+        shard = shard_of(checked_key(key), self.shard_count(txn))
+        _, record, scope = self._place(txn, shard)
+        if record.state is not _SERVING:
+            return wrong_group(record)
+        row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
+        if row is None:
+            return error(Code.NO_KEY)
+        now_ms = max(now_ms + record.ahead_ms, record.time_ms)
+        return [int(Code.OK), max(row.expires_ms - now_ms, 0) if row.expires_ms else None]
+
+    def watch(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
+        """The reply to WATCH, as it is now. Raises `CodecError`."""
+        shard = self.checked_shard(txn, shard)
+        if type(exact) is not bool:
+            raise CodecError(f"a watch is exact or not, but not {shown(exact)}")
+        watch = Watch(shard, checked_key(prefix), exact)
+        _, record, scope = self._place(txn, shard)
+        if record.state is not _SERVING:
+            return wrong_group(record)
+        if after is None:
+            return [int(Code.OK), record.changes, []]
+        checked_int(after, 0, (1 << 64) - 1, "the position of a watch")
+        recent = self._recent.get(shard)
+        if recent is None or recent.scope != scope:
+            recent = RecentKeys(scope, record.changes)
+        found = recent.between(after, record.changes)
+        if found is None:
+            return error(Code.BEHIND, record.changes)
+        latest: dict[bytes, int] = {}
+        for number, key in found:
+            if watch.covers(key):
+                latest.pop(key, None)  # the dict is in the order of the last changes
+                latest[key] = number
+        rows: list[list[Any]] = []
+        size = 0
+        for key, number in latest.items():
+            row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
+            rows.append([key, None, 0] if row is None else [key, row.value, row.version])
+            size += len(key) + (0 if row is None else len(row.value))
+            if size > MAX_PAGE_BYTES or len(rows) == MAX_PAGE_ROWS:
+                return [int(Code.OK), number, rows]
+        return [int(Code.OK), record.changes, rows]
+
+    def changes(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
+        """The reply to CHANGES. Raises `CodecError`."""
+        reply = self.watch(txn, shard, prefix, exact, after, now_ms)
+        if reply[0] == Code.OK:
+            _, record, scope = self._place(txn, shard)
+            reply.append(reply[1] == record.changes and not versioned.has_expired_rows(txn, scope, record.time_ms))
+        return reply
+
+    def get_many(self, txn: ReadTxn, keys: Any, now_ms: int = 0) -> list[Any]:
+        """The reply to GET_MANY. Raises `CodecError`."""
+        if len(array(keys)) > MAX_PAGE_ROWS:
+            raise CodecError(f"{len(keys)} keys; at most {MAX_PAGE_ROWS}")
+        replies: list[list[Any]] = []
+        size = 0
+        for key in keys:
+            if size >= MAX_PAGE_BYTES:
+                replies.append(error(Code.LATER))
+                continue
+            reply = self.get(txn, key, now_ms)
+            size += len(reply[1]) if reply[0] == Code.OK else 0
+            # The first key is always answered, so that a client that asks again makes progress.
+            replies.append(error(Code.LATER) if replies and size > MAX_PAGE_BYTES else reply)
+        return [int(Code.OK), replies]
+
+    def scan(
+        self, txn: ReadTxn, shard: Any, start: Any, stop: Any, limit: Any, max_bytes: Any, now_ms: int = 0
+    ) -> list[Any]:
+        """The reply to SCAN. Raises `CodecError`."""
+        shard = self.checked_shard(txn, shard)
+        for bound in (start, b"" if stop is None else stop):
+            # A bound may be one byte longer than a key: it then comes directly after the longest key.
+            if type(bound) is not bytes or len(bound) > MAX_KEY_BYTES + 1:
+                raise CodecError(f"not a valid bound of a scan: {shown(bound)}")
+        checked_int(limit, 1, (1 << 63) - 1, "the limit of a scan")
+        checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page")
+        record = self.record(txn, shard)
+        if record.state is not _SERVING:
+            return wrong_group(record)
+        now_ms = now_ms and now_ms + record.ahead_ms
+        return versioned.scan(txn, scope_of(shard, record), start, stop, limit, max_bytes, record.time_ms, now_ms)
+
+    def shard_table(self, txn: ReadTxn) -> list[ShardStatus]:
+        """The state of every shard, in order."""
+        table = []
+        for shard in range(self.shard_count(txn)):
+            record = self.record(txn, shard)
+            # Each peer removes the rows of a dead incarnation in its own time, so they are not counted.
+            live = record.state in _DESCRIBED
+            found = sessions.counters(txn, scope_of(shard, record)) if live else sessions.Counters()
+            held = (record.rows, record.size, found.sessions, found.tick)
+            table.append(ShardStatus(shard, record.state.name.lower(), record.num, record.gid, *held))
+        return table
+
+    # --- records -----------------------------------------------------------------------------------------------------
+
+    def record(self, txn: ReadTxn, shard: int) -> ShardRecord:
+        """The shard's record in this view."""
+        return self._place(txn, shard).record
+
+    def records(self, txn: ReadTxn, shards: slice) -> list[ShardRecord]:
+        """The records of some shards."""
+        return [self.record(txn, shard) for shard in range(self.shard_count(txn))[shards]]
+
+    def _place(self, txn: ReadTxn, shard: int) -> _Place:
+        payload = txn.get(SHARDS, u16(shard))
+        if payload is None:
+            missing = self.missing()
+            return _Place(b"", missing, scope_of(shard, missing))
+        known = self._places.get(shard)
+        if known is None or known.payload != payload:
+            record = decode_record(shard, payload)
+            self._places[shard] = known = _Place(payload, record, scope_of(shard, record))
+        return known
+
+    def put_record(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
+        """Store the shard's record."""
+        payload = encode_record(record)
+        txn.put(SHARDS, u16(shard), payload)
+        self._places[shard] = _Place(payload, record, scope_of(shard, record))
+
+    def checked_shard(self, txn: ReadTxn, shard: Any) -> int:
+        """Return `shard` if there is such a shard. Raises `CodecError`."""
+        if checked_shard(shard) >= self.shard_count(txn):
+            raise CodecError(f"there is no shard {shard}: the shards are 0..{self.shard_count(txn) - 1}")
+        return int(shard)
+
+    def _decode(self, txn: ReadTxn, data: bytes) -> tuple[bytes, Command | CodecError, int]:
+        """`data`, its command, and the shard of the command's key."""
+        if self._last[0] is not data:
+            command: Command | CodecError
+            shard = 0
+            try:
+                command = decode_command(data)
+                if isinstance(command, Transact):
+                    shard, *others = {shard_of(key, self.shard_count(txn)) for key in command.keys}
+                    if others:
+                        raise SeveralShards("the keys of a transaction must be in one shard: give them the same {tag}")
+                elif isinstance(command, KeyCommand):
+                    shard = shard_of(command.key, self.shard_count(txn))
+            except CodecError as problem:
+                command = problem
+            self._last = data, command, shard
+        return self._last
+
+
+def wrong_group(record: ShardRecord) -> list[Any]:
+    """The reply for a shard that is not served here. It says where the shard went, if that is known."""
+    if record.gid is None:
+        return error(Code.WRONG_GROUP, record.num, None, None)
+    return error(Code.WRONG_GROUP, record.num, record.gid, list(record.addresses))
+
+
+def kvsrv_tables(machine: VersionedMachine) -> tuple[str, ...]:
+    """The tables of a kvsrv's only database. It has no log, and never installs a snapshot."""
+    return ("meta", *machine.tables)
+
+
+@mypyc_attr(allow_interpreted_subclasses=True)
+class KvMachine(VersionedMachine):
+    """Versioned keys and values without sharding, for kvsrv and kvraft. There is one shard, which is always served
+    here."""
+
+    def shard_count(self, txn: ReadTxn) -> int:
+        """One."""
+        return 1
+
+    def missing(self) -> ShardRecord:
+        """Served, and empty."""
+        return ShardRecord(State.SERVING)
+
+    def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
+        """Refused: this shard never moves."""
+        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
+
+    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+        """Refused: this shard never moves."""
+        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")

@@ -1,0 +1,556 @@
+"""Versioned keys and values in a table of rows (MIT 6.5840 lab 2): what the commands of clients do.
+
+    rows      scope (10 bytes: shard u16, incarnation u64), key     [version u64, value]
+                                                                    or, if the key expires,
+                                                                    [2^63 + version u64, expires_ms u64, value]
+    expiry    scope, expires_ms u64, key                            empty; one per row that expires
+
+A missing key has version 0 and no row. A new key has version 1, and each put adds 1. If keys of the shard were removed
+before, a new key begins above the number of the last removal. So no version ever comes back. A move that is cancelled
+after the freeze counts as a removal with a much greater number (`GroupMachine._keep`).
+
+**Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
+this time, and they take it from their log entry. So all peers agree, and no key comes back. `expire` removes the rows.
+A read that finds a key whose time has come, but which has not expired yet, raises `Due`.
+
+Each shard has a hash: the sum of `row_hash` over its rows, modulo 2^128. A change only adds or subtracts the rows
+that it touches. The hash does not depend on the order of the changes.
+
+**The rule**: these functions do not check who owns the shard. The caller does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import islice
+from struct import Struct
+from typing import Any, NamedTuple
+
+from shardkv.machine.reasons import Reason, impossible
+from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.machine.watches import RecentKeys
+from shardkv.protocol import (
+    KEEP_TTL,
+    MAX_PAGE_BYTES,
+    MAX_PAGE_ROWS,
+    MAX_RESULT_BYTES,
+    MAX_VALUE_BYTES,
+    MAX_WORK_BYTES,
+    AddStep,
+    AppendStep,
+    Check,
+    Code,
+    Delete,
+    DeleteStep,
+    ExpireStep,
+    GetStep,
+    KeyCommand,
+    Put,
+    SetStep,
+    Step,
+    Transact,
+    keys_of,
+)
+from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop, u64
+
+ROWS = "rows"
+EXPIRY = "expiry"
+
+HASH_MODULUS = 1 << 128
+
+VERSION_BYTES = 8
+
+SCOPE_BYTES = 10
+
+NEVER_MS = 1 << 62
+"""No key expires at this time."""
+
+_OK = int(Code.OK)
+_VERSION = Struct(">Q")
+_TIMED = Struct(">QQ")
+_EXPIRES = 1 << 63
+_KEY_LENGTH = Struct(">H")
+
+
+# --- rows ------------------------------------------------------------------------------------------------------------
+
+
+class StoredRow(NamedTuple):
+    """A row of the table. `expires_ms` is 0 if it does not expire."""
+
+    version: int
+    value: bytes
+    expires_ms: int
+
+
+def row_hash(key: bytes, payload: bytes) -> int:
+    """The part of a row in its shard's hash."""
+    digest = blake2b(b"".join((_KEY_LENGTH.pack(len(key)), key, payload)), digest_size=16).digest()
+    return int.from_bytes(digest, "big")
+
+
+def encode_row(version: int, value: bytes, expires_ms: int = 0) -> bytes:
+    """A row as it is stored."""
+    if expires_ms:
+        return _TIMED.pack(version | _EXPIRES, expires_ms) + value
+    return _VERSION.pack(version) + value
+
+
+def decode_row(scope: bytes, key: bytes, payload: bytes) -> StoredRow:
+    """The inverse of `encode_row`. Raises `CorruptRecord`."""
+    if len(payload) < _VERSION.size or (payload[0] & 0x80 and len(payload) < _TIMED.size):
+        raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
+    if payload[0] & 0x80:
+        version, expires_ms = _TIMED.unpack_from(payload)
+        return StoredRow(version ^ _EXPIRES, payload[_TIMED.size :], expires_ms)
+    return StoredRow(_VERSION.unpack_from(payload)[0], payload[_VERSION.size :], 0)
+
+
+def version_of(scope: bytes, key: bytes, payload: bytes) -> int:
+    """The version in a stored row. Raises `CorruptRecord`."""
+    if len(payload) < _VERSION.size:
+        raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
+    version: int = _VERSION.unpack_from(payload)[0]
+    return version & ~_EXPIRES
+
+
+def is_row(payload: bytes, most: int) -> bool:
+    """Whether bytes from another group are a valid row with a value of at most `most` bytes."""
+    try:
+        version, value, _ = decode_row(b"", b"", payload)
+    except CorruptRecord:
+        return False
+    return version > 0 and len(value) <= most
+
+
+# --- the contents of a shard -----------------------------------------------------------------------------------------
+
+
+class Contents:
+    """What a shard contains while commands change it. So the shard's record is written once for many changes. `recent`
+    gets the keys that change."""
+
+    __slots__ = (
+        "_before",
+        "ahead_ms",
+        "changes",
+        "hash",
+        "next_expiry_ms",
+        "recent",
+        "removed",
+        "rows",
+        "scope",
+        "size",
+        "time_ms",
+    )
+
+    def __init__(self, shard: int, record: ShardRecord, recent: RecentKeys | None = None) -> None:
+        self.scope = scope_of(shard, record)
+        self.rows = record.rows
+        self.size = record.size
+        self.hash = record.hash
+        self.changes = record.changes
+        self.removed = record.removed
+        self.time_ms = record.time_ms
+        self.ahead_ms = record.ahead_ms
+        self.next_expiry_ms = NEVER_MS
+        """The earliest time at which one of the rows written here expires."""
+        self.recent = recent if recent is not None else RecentKeys(self.scope, record.changes)
+        self._before = record
+
+    def count(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """The row of a key has changed. None stands for no row."""
+        if new is not None:
+            self.rows += 1
+            self.size += len(key) + len(new) - VERSION_BYTES
+            self.hash += row_hash(key, new)
+        if old is not None:
+            self.rows -= 1
+            self.size -= len(key) + len(old) - VERSION_BYTES
+            self.hash -= row_hash(key, old)
+
+    def record(self) -> ShardRecord:
+        """The shard's record with the present counts."""
+        return self._before._replace(
+            rows=self.rows,
+            size=self.size,
+            hash=self.hash % HASH_MODULUS,
+            changes=self.changes,
+            removed=self.removed,
+            time_ms=self.time_ms,
+        )
+
+    # --- changes -----------------------------------------------------------------------------------------------------
+
+    def current(self, txn: WriteTxn, key: bytes, now_ms: int) -> bytes | None:
+        """The stored row of a key, None if it is missing. If it has expired, it is removed. `now_ms` is the shard's time at
+        this log entry."""
+        payload = txn.get(ROWS, self.scope + key)
+        if payload and payload[0] & 0x80:
+            self.time_ms = max(self.time_ms, now_ms)
+            if decode_row(self.scope, key, payload).expires_ms <= self.time_ms:
+                self.remove(txn, key, payload)
+                return None
+        return payload
+
+    def replace(self, txn: WriteTxn, key: bytes, old: bytes | None, new: bytes) -> None:
+        """Store a row. `old` is the present one."""
+        scope = self.scope
+        txn.put(ROWS, scope + key, new)
+        self.count(key, old, new)
+        if old is not None and old[0] & 0x80:
+            txn.delete(EXPIRY, expiry_key(scope, key, old))
+        if new[0] & 0x80:
+            found = expiry_key(scope, key, new)
+            txn.put(EXPIRY, found, b"")
+            self.next_expiry_ms = min(self.next_expiry_ms, int.from_bytes(found[SCOPE_BYTES : SCOPE_BYTES + 8], "big"))
+
+    def remove(self, txn: WriteTxn, key: bytes, old: bytes) -> None:
+        """Remove the row of a key."""
+        txn.delete(ROWS, self.scope + key)
+        self.count(key, old, None)
+        if old[0] & 0x80:
+            txn.delete(EXPIRY, expiry_key(self.scope, key, old))
+        self.changed(key)
+        self.removed = self.changes
+
+    def changed(self, key: bytes) -> None:
+        """Count a change of the key's value."""
+        self.changes += 1
+        self.recent.add((self.changes, key))
+
+
+def expiry_key(scope: bytes, key: bytes, payload: bytes) -> bytes:
+    """The key in `expiry` of a row that expires."""
+    return scope + payload[VERSION_BYTES : _TIMED.size] + key
+
+
+# --- single keys -----------------------------------------------------------------------------------------------------
+
+
+def put(txn: WriteTxn, contents: Contents, command: Put, now_ms: int) -> list[Any]:
+    """Store a value. Returns the reply [OK, new version], [NO_KEY] or [VERSION, current version]."""
+    key, value, expected = command
+    old = contents.current(txn, key, now_ms)
+    current = 0 if old is None else version_of(contents.scope, key, old)
+    if expected is not None and expected != current:
+        return [int(Code.VERSION), current] if current else [int(Code.NO_KEY)]
+    version = (current or contents.removed) + 1
+    contents.replace(txn, key, old, encode_row(version, value))
+    contents.changed(key)
+    return [_OK, version]
+
+
+def delete(txn: WriteTxn, contents: Contents, command: Delete, now_ms: int) -> list[Any]:
+    """Delete a key. Returns the reply [OK, deleted version], [NO_KEY] or [VERSION, current version]."""
+    key, expected = command
+    old = contents.current(txn, key, now_ms)
+    if old is None:
+        return [int(Code.NO_KEY)]
+    current = version_of(contents.scope, key, old)
+    if expected is not None and expected != current:
+        return [int(Code.VERSION), current]
+    contents.remove(txn, key, old)
+    return [_OK, current]
+
+
+# --- transactions ----------------------------------------------------------------------------------------------------
+
+
+class _Impossible(Exception):
+    """A step cannot be done. The transaction has no effect, and this is the reply."""
+
+    def __init__(self, reason: Reason, *details: bytes | int) -> None:
+        super().__init__(reason)
+        self.reply = impossible(reason, *details)
+
+
+@dataclass(slots=True)
+class _Cell:
+    """A key in a transaction: its row before, and what it becomes. `version` is 0 while the key is missing."""
+
+    old: bytes | None
+    version: int
+    value: bytes
+    expires_ms: int
+    written: bool = False
+    """The value was written, so the version grows."""
+
+
+class _Transaction:
+    """The steps of a transaction, in memory until `commit`."""
+
+    def __init__(self, txn: WriteTxn, contents: Contents, now_ms: int) -> None:
+        self._txn = txn
+        self._contents = contents
+        self._now_ms = now_ms
+        self._time_ms = 0
+        """The shard's time after this transaction, if a step has set when a key expires."""
+        self._cells: dict[bytes, _Cell] = {}
+        self._result_bytes = 0
+        self._work_bytes = 0
+
+    def _cell(self, key: bytes) -> _Cell:
+        cell = self._cells.get(key)
+        if cell is None:
+            old = self._contents.current(self._txn, key, self._now_ms)
+            row = StoredRow(0, b"", 0) if old is None else decode_row(self._contents.scope, key, old)
+            cell = self._cells[key] = _Cell(old, *row)
+            self._count_work(row.value)
+        return cell
+
+    def _count_work(self, value: bytes) -> None:
+        self._work_bytes += len(value)
+        if self._work_bytes > MAX_WORK_BYTES:
+            raise _Impossible(Reason.WORK, MAX_WORK_BYTES)
+
+    def load(self, parts: Sequence[Check | Step]) -> None:
+        """Read the keys of all these checks or steps. Those that have expired are removed now, so that this does not change
+        the versions of new keys later. Raises `_Impossible`."""
+        for key in keys_of(parts):
+            self._cell(key)
+
+    def holds(self, check: Check) -> bool:
+        """Whether a check is true now."""
+        cell = self._cell(check.key)
+        if check.version is not None and check.version != cell.version:
+            return False
+        if check.value is not None:
+            return cell.version > 0 and check.value == cell.value
+        return check.version is not None or cell.version > 0
+
+    def do(self, step: Step) -> Any:
+        """Do one step, and return its result. Raises `_Impossible`."""
+        self._result_bytes += 32
+        result = self._do(step, self._cell(step.key))
+        if self._result_bytes > MAX_RESULT_BYTES:
+            raise _Impossible(Reason.RESULT, MAX_RESULT_BYTES)
+        return result
+
+    def _do(self, step: Step, cell: _Cell) -> Any:
+        match step:
+            case GetStep():
+                return self._read(cell)
+            case SetStep(_, value, ttl_ms):
+                if ttl_ms != KEEP_TTL:
+                    cell.expires_ms = self._expires(ttl_ms)
+                return self._write(cell, value)
+            case DeleteStep():
+                version, cell.version, cell.written, cell.expires_ms = cell.version, 0, False, 0
+                return version
+            case AddStep(key, amount):
+                number = self._number(key, cell) + amount
+                if not -(1 << 63) <= number < 1 << 63:
+                    raise _Impossible(Reason.SUM, key)
+                self._write(cell, b"%d" % number)
+                return number
+            case AppendStep(key, tail):
+                value = (cell.value if cell.version else b"") + tail
+                if len(value) > MAX_VALUE_BYTES:
+                    raise _Impossible(Reason.VALUE, key, len(value))
+                self._write(cell, value)
+                return len(value)
+            case ExpireStep(_, ttl_ms):
+                if cell.version:
+                    cell.expires_ms = self._expires(ttl_ms)
+                return cell.version > 0
+            case Transact(checks, steps, otherwise):
+                holds = all(self.holds(check) for check in checks)
+                return [holds, *(self.do(inner) for inner in (steps if holds else otherwise))]
+
+    def _expires(self, ttl_ms: int | None) -> int:
+        if ttl_ms is None:
+            return 0
+        self._time_ms = max(self._contents.time_ms, self._now_ms)
+        return max(self._time_ms + ttl_ms, 1)
+
+    def _read(self, cell: _Cell) -> list[Any] | None:
+        if not cell.version:
+            return None
+        self._result_bytes += len(cell.value)
+        time_ms = max(self._contents.time_ms, self._time_ms)
+        return [cell.value, cell.version, cell.expires_ms - time_ms if cell.expires_ms else None]
+
+    def _write(self, cell: _Cell, value: bytes) -> int:
+        if not cell.written:
+            before = 0 if cell.old is None else version_of(b"", b"", cell.old)
+            cell.version = (before or self._contents.removed) + 1
+        cell.value, cell.written = value, True
+        self._count_work(value)
+        return cell.version
+
+    @staticmethod
+    def _number(key: bytes, cell: _Cell) -> int:
+        if not cell.version:
+            return 0
+        text = cell.value
+        digits = text[1:] if text[:1] == b"-" else text
+        if not 0 < len(digits) <= 19 or not digits.isdigit() or (digits[:1] == b"0" and text != b"0"):
+            raise _Impossible(Reason.NO_INTEGER, key)
+        number = int(text)
+        if not -(1 << 63) <= number < 1 << 63:
+            raise _Impossible(Reason.LONG_INTEGER, key)
+        return number
+
+    def commit(self, steps: Sequence[Step]) -> None:
+        """Write what has changed, in the order of the steps."""
+        txn, contents = self._txn, self._contents
+        contents.time_ms = max(contents.time_ms, self._time_ms)
+        for key in dict.fromkeys(keys_of(steps)):
+            cell = self._cells[key]
+            old = cell.old
+            if not cell.version:
+                if old is not None:
+                    contents.remove(txn, key, old)
+                continue
+            new = encode_row(cell.version, cell.value, cell.expires_ms)
+            if new != old:
+                contents.replace(txn, key, old, new)
+            if cell.written:
+                contents.changed(key)
+
+
+def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) -> list[Any]:
+    """Do a transaction. Returns the reply [OK, [all checks hold, result of each step ...]]. If a step is impossible, the
+    reply is an error with a reason (`shardkv.machine.reasons`), and nothing has changed."""
+    work = _Transaction(txn, contents, now_ms)
+    try:
+        work.load(command.checks)
+        holds = all(work.holds(check) for check in command.checks)
+        steps = command.steps if holds else command.otherwise
+        work.load(steps)
+        results = [work.do(step) for step in steps]
+    except _Impossible as refusal:
+        return refusal.reply
+    work.commit(steps)
+    return [_OK, [holds, *results]]
+
+
+APPLY: dict[type[KeyCommand], Callable[..., list[Any]]] = {Put: put, Delete: delete, Transact: transact}
+"""The function for each command of clients."""
+
+
+EXPIRE_BYTES = 1 << 20
+"""`expire` removes no further row after this many bytes."""
+
+
+def expire(txn: WriteTxn, contents: Contents, now_ms: int, limit: int) -> tuple[int, bool]:
+    """Let all keys of a shard expire whose time has come, and remove at most `limit` of their rows. Returns how many were
+    removed, and whether more are left."""
+    contents.time_ms = max(contents.time_ms, now_ms)
+    scope = contents.scope
+    due = [found[SCOPE_BYTES + 8 :] for found, _ in islice(_due(txn, contents), limit + 1)]
+    size = 0
+    for removed, key in enumerate(due):
+        if removed == limit or size > EXPIRE_BYTES:
+            return removed, True
+        payload = txn.get(ROWS, scope + key)
+        if payload is None:
+            raise CorruptRecord(EXPIRY, scope + key, "a time without a row")
+        size += len(payload)
+        contents.remove(txn, key, payload)
+    return len(due), False
+
+
+def _due(txn: ReadTxn, contents: Contents) -> Iterator[tuple[bytes, bytes]]:
+    return txn.scan(EXPIRY, contents.scope, contents.scope + u64(contents.time_ms + 1))
+
+
+# --- reading ---------------------------------------------------------------------------------------------------------
+
+
+class Due(Exception):
+    """The time of a key has come, but no entry has let it expire. A read may not return it. It may not call it missing
+    either: an entry under way may renew it, and the next leader may begin a little earlier."""
+
+
+def _has_expired(expires_ms: int, time_ms: int, now_ms: int) -> bool:
+    """`time_ms` is the one of the shard's record, and `now_ms` the shard's time when the read came. Raises `Due`."""
+    if time_ms < expires_ms <= now_ms:
+        raise Due
+    return 0 < expires_ms <= time_ms
+
+
+def live_row(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> StoredRow | None:
+    """The row of a key. None if it is missing, or has expired at `time_ms`, the time of its shard. Raises `Due` if it
+    expires by `now_ms`."""
+    payload = txn.get(ROWS, scope + key)
+    if payload is None:
+        return None
+    row = decode_row(scope, key, payload)
+    return None if _has_expired(row.expires_ms, time_ms, now_ms) else row
+
+
+def get(txn: ReadTxn, scope: bytes, key: bytes, time_ms: int, now_ms: int = 0) -> list[Any]:
+    """The reply [OK, value, version] or [NO_KEY]. Raises as `live_row`."""
+    payload = txn.get(ROWS, scope + key)
+    if payload is None:
+        return [int(Code.NO_KEY)]
+    if payload[:1] == b"\0" and len(payload) >= VERSION_BYTES:  # most rows do not expire
+        return [_OK, payload[VERSION_BYTES:], _VERSION.unpack_from(payload)[0]]
+    version, value, expires_ms = decode_row(scope, key, payload)
+    return [int(Code.NO_KEY)] if _has_expired(expires_ms, time_ms, now_ms) else [_OK, value, version]
+
+
+def scan(
+    txn: ReadTxn,
+    scope: bytes,
+    start: bytes,
+    stop: bytes | None,
+    limit: int,
+    max_bytes: int,
+    time_ms: int,
+    now_ms: int = 0,
+) -> list[Any]:
+    """The reply [OK, [[key, value, version] ...], more], with the rows of start <= key < stop in order. It has at
+    most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key that has
+    expired, this key is its last row, with the value None. Raises as `live_row`."""
+    rows: list[list[Any]] = []
+    size = seen = 0
+    limit = max(1, min(limit, MAX_PAGE_ROWS))
+    max_bytes = min(max_bytes, MAX_PAGE_BYTES)
+    end = prefix_stop(scope) if stop is None else scope + stop
+    expired = None
+    for key, payload in rows_from(txn, scope, scope + start, end):
+        if rows and (size + len(key) + len(payload) > max_bytes or len(rows) == limit):
+            return [_OK, rows, True]
+        if seen == MAX_PAGE_ROWS:
+            return [_OK, rows if expired is None else [*rows, [expired, None, 0]], True]
+        seen += 1
+        version, value, expires_ms = decode_row(scope, key, payload)
+        if expires_ms and _has_expired(expires_ms, time_ms, now_ms):
+            expired = key
+            continue
+        expired = None
+        size += len(key) + len(payload)
+        rows.append([key, value, version])
+    return [_OK, rows, False]
+
+
+def rows_from(txn: ReadTxn, scope: bytes, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    """(key, payload) of the scope's rows with start <= scope + key < end."""
+    for key, payload in txn.scan(ROWS, start, end):
+        yield key[SCOPE_BYTES:], payload
+
+
+def has_expired_rows(txn: ReadTxn, scope: bytes, time_ms: int) -> bool:
+    """Whether a row has expired at `time_ms`, and is not removed yet."""
+    return txn.last(EXPIRY, scope, scope + u64(time_ms + 1)) is not None
+
+
+def last_key(txn: ReadTxn, scope: bytes) -> bytes | None:
+    """The last key of the scope, None if it has no rows."""
+    found = txn.last(ROWS, scope, prefix_stop(scope))
+    return None if found is None else found[0][SCOPE_BYTES:]
+
+
+def first_expiries(txn: ReadTxn) -> Iterator[tuple[bytes, int]]:
+    """All scopes that have keys which expire, and when the first one does."""
+    start: bytes | None = b""
+    while start is not None and (found := next(iter(txn.scan(EXPIRY, start)), None)) is not None:
+        scope = found[0][:SCOPE_BYTES]
+        yield scope, int.from_bytes(found[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
+        start = prefix_stop(scope)

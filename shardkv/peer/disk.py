@@ -1,0 +1,213 @@
+"""A peer's disk: it is opened and repaired when the peer starts, and watched while the peer runs.
+
+    log/              the peer's promises: its term, its vote, its log
+    state/            the applied state, which can be rebuilt
+    state.damaged/    the last damaged state/, kept for people who want to examine it
+
+**The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted
+or acknowledged writes, and only that file knew. A missing or damaged state/ is replaced by an empty one. It is filled
+from the log if the log still has its first entry, otherwise from a snapshot of the leader. Until then the peer can
+vote, but it serves nothing.
+
+**While the peer runs**, `watch_disk` looks once a second: is there enough free space, and do commits return? A commit
+that does not return is as fatal as one that fails. (The Raft core watches the saves of its log itself, with
+`storage_stall_s`.)
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from random import SystemRandom
+from typing import Any
+
+import trio
+
+from shardkv.peer.first_format import refuse_old_peer
+from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.storage import (
+    LOG_TABLES,
+    CorruptLog,
+    HardStateLost,
+    StateLost,
+    fill_state,
+    read_base,
+    state_tables,
+)
+from shardkv.raftlog.types import ZERO, InitialState
+from shardkv.store.directory import sync_directory
+from shardkv.store.engine import CorruptRecord, DamagedFile, StoreError, Writer
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, shortage, shrinking_helps
+from shardkv.store.stamp import Stamp
+from shardkv.store.writer import CommitStalled, StallDetector
+
+# --- at the start ----------------------------------------------------------------------------------------------------
+
+SET_ASIDE = "state.damaged"
+"""The name that a damaged state/ gets."""
+SHRINK_LOG_BYTES = 48 << 20
+"""log/ is shrunk only if that frees so much, for example after it has kept entries for a peer that was away. It would soon
+need less than this again."""
+
+
+@dataclass(frozen=True)
+class PeerDisk:
+    """The open databases of a peer, and what was read from them."""
+
+    log: LmdbEngine
+    state: LmdbEngine
+    initial: InitialState
+
+
+def open_disk(directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str = "") -> PeerDisk:
+    """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
+    known already. Raises `StoreError`, which says what is wrong and what to do; then nothing is left open."""
+    with ExitStack() as undo:
+        try:
+            log = open_shrunk(directory / "log", LOG_TABLES, stamp)
+            undo.callback(log.close)
+            state, initial = _with_state(log, directory, replace(stamp, kind="state"), machine, time_ms, damage)
+        except (DamagedFile, CorruptRecord, HardStateLost) as error:
+            raise hard_state_lost(error, stamp, directory.parent) from error
+        undo.pop_all()
+    return PeerDisk(log, state, initial)
+
+
+def hard_state_lost(error: Exception, stamp: Stamp, folder: Path) -> HardStateLost:
+    """The error for a damaged log/, with the way out. `folder` is the cluster's directory."""
+    name = f"server-{stamp.gid}-{stamp.peer}"
+    return HardStateLost(
+        f"{error}. Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it. "
+        f"`shardkv peer replace {name} --dir {folder}` gives it a new disk, which its group fills"
+    )
+
+
+def _with_state(
+    log: LmdbEngine, directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str
+) -> tuple[LmdbEngine, InitialState]:
+    path = directory / "state"
+    if not damage:
+        try:
+            if not path.is_dir():
+                raise DamagedFile(f"{path} is missing")
+            return _opened(log, path, stamp, machine, time_ms)
+        except (DamagedFile, CorruptRecord, StateLost) as error:
+            damage = str(error)
+    _check_refill(log, damage)
+    _set_aside(path)
+    LmdbEngine.create(path, state_tables(machine.tables), stamp, fill_state)
+    state, initial = _opened(log, path, stamp, machine, time_ms)
+    return state, replace(initial, repaired=(damage, *initial.repaired))
+
+
+def _opened(
+    log: LmdbEngine, path: Path, stamp: Stamp, machine: StateMachine, time_ms: int
+) -> tuple[LmdbEngine, InitialState]:
+    with ExitStack() as undo:
+        state = open_shrunk(path, state_tables(machine.tables), stamp)
+        undo.callback(state.close)
+        initial = recover(log, state, time_ms)
+        undo.pop_all()
+    return state, initial
+
+
+def open_shrunk(
+    path: Path, tables: Sequence[str], stamp: Stamp, disk_free_bytes: Callable[[Path], int] = disk_free
+) -> LmdbEngine:
+    """Open log/ or state/. If its disk is short of space and its file has much unused space, shrink it first."""
+    refuse_old_peer(path.parent)
+    engine = LmdbEngine.open(path, tables, stamp)
+    if _should_shrink(engine, disk_free_bytes(path)) and engine.shrink():
+        engine = LmdbEngine.open(path, tables, stamp)
+    return engine
+
+
+def _should_shrink(engine: LmdbEngine, disk_free_bytes: int) -> bool:
+    return shrinking_helps(engine, disk_free_bytes, SHRINK_LOG_BYTES if engine.path.name == "log" else SHRINK_BYTES)
+
+
+def _check_refill(log: LmdbEngine, why: str) -> None:
+    """Raise `CorruptLog` if an empty state could never be filled: the log is compacted and there is no other peer."""
+    try:
+        with log.read() as txn:
+            base, membership = read_base(txn)
+    except StoreError:
+        return  # recovery looks at log/ next, and repairs it or raises
+    if base != ZERO and len(membership.peers) == 1:
+        raise CorruptLog(f"{why}; no other peer has this state, and the log no longer has its first entries")
+
+
+def _set_aside(path: Path) -> None:
+    """Rename a damaged state/, durably. After a crash it has either name, and the next start continues from there."""
+    if path.is_dir():
+        aside = path.with_name(SET_ASIDE)
+        shutil.rmtree(aside, ignore_errors=True)
+        path.rename(aside)
+        sync_directory(path.parent)
+
+
+# --- while the peer runs ---------------------------------------------------------------------------------------------
+
+LOOK_S = 1.0
+"""How often the disk is checked."""
+READER_CHECK_S = 30.0
+"""How often LMDB's table of readers is cleaned of dead processes."""
+SHRINK_WITHIN_S = 3.0
+"""A peer restarts to shrink a file after this time on average, at random. The peers of a group often run short of
+space together, and should not restart together."""
+STATE_STALL_S = 30.0
+"""How long a commit of state/ may take. This is much longer than for log/: no client waits for it, and it may write a
+hundred megabytes to a slow disk."""
+
+
+async def watch_disk(
+    directory: Path,
+    engines: Sequence[LmdbEngine],
+    writers: Sequence[tuple[Writer, float]],
+    *,
+    on_shortage: Callable[[str], Any],
+    trouble: Callable[[str], Any],
+    fatal: Callable[[BaseException], Any],
+    shrink: Callable[[], Any] = lambda: None,
+) -> None:
+    """Check the disk until the peer ends.
+
+    * `writers`: each with the seconds that one of its commits may take.
+    * `on_shortage`: told how much space is left and what helps, each time this changes; "" when there is enough
+      again.
+    * `fatal`: told why the peer must end: a commit does not return, or the directory is gone. Then the function
+      returns.
+    * `shrink`: called when shrinking an engine would free enough space.
+    """
+    monitors = [SpaceMonitor(engine, directory) for engine in engines]
+    patience = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
+    short = ""
+    looked = trio.current_time()
+    while True:
+        try:
+            before, short = short, shortage([monitor.look() for monitor in monitors])
+            for writer, one in patience:
+                one.look(None if writer.busy_since is None else writer.finished)
+        except CommitStalled as error:
+            fatal(error)
+            return
+        except OSError as error:
+            fatal(StoreError(f"{directory} is gone: {error.strerror}"))
+            return
+        if short != before:
+            on_shortage(short)
+        if bool(short) != bool(before):
+            trouble(short or "there is space again: puts pass")
+        its_turn = bool(short) and SystemRandom().random() < LOOK_S / SHRINK_WITHIN_S
+        if its_turn and any(_should_shrink(engine, disk_free(directory)) for engine in engines):
+            shrink()
+        if trio.current_time() - looked >= READER_CHECK_S:
+            looked = trio.current_time()
+            for engine in engines:
+                engine.check_readers()
+        await trio.sleep(LOOK_S)

@@ -1,0 +1,302 @@
+"""kvsrv: a single server that stores its state in one LMDB database, without Raft and without a log (MIT 6.5840 lab
+2).
+
+`shardkv.open` uses it inside the caller's process. A cluster can use one to keep its configuration:
+`shardkv.peer.kvsrv_host` is the process for that.
+
+**The rule**: a client gets the reply to a write only after the commit. Operations that wait at the same time share a
+commit. Reads see the last commit.
+
+Its time is that of a group of one (`shardkv.raftlog.group_clock`). From level 2 on it is stored, in the record
+meta/clock. At level 1, version 0.1.0 may run in between, and nothing would show that the record is out of date.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+import trio
+
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.watches import ChangesElsewhere, Watchers
+from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack, StoredTime
+from shardkv.raftlog.levels import check_offered
+from shardkv.raftlog.machine import (
+    Alarm,
+    Applied,
+    AppliedAt,
+    Caller,
+    NotLeader,
+    NotTaken,
+    Operation,
+    OperationOutcome,
+    Unknown,
+    plain,
+)
+from shardkv.raftlog.sessions import Sessions
+from shardkv.raftlog.storage import mark_level, read_clock, write_clock
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId, PeerId
+from shardkv.store.engine import ReadTxn, Writer, WriteTxn
+from shardkv.store.failpoints import durable_step
+
+T = TypeVar("T")
+
+WRITE = durable_step("write", "writes of clients, at a kvsrv")
+
+QUEUE_MAX = 8192
+"""The most operations that wait for a commit. Further ones are refused."""
+QUEUE_BYTES_MAX = 32 << 20
+"""The most bytes of commands that wait for a commit."""
+BATCH_MAX = 256
+"""The most operations in one commit."""
+BATCH_BYTES = 4 << 20
+"""A commit that has this many bytes of commands takes no more operations."""
+LOOK_S = 1.0
+"""While keys wait to expire, the clocks are read this often: no timer notices a suspend, or that a clock was set."""
+
+_Item = tuple[Operation, Callable[[OperationOutcome], Any]]
+
+
+def _suspended_s() -> float:
+    """For how long this machine was suspended, plus a constant. A pause between the two readings makes it too small.
+    Without a boot clock, as on macOS, it is CLOCK_MONOTONIC that goes on while Python's clock stands still."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) - time.monotonic()
+
+
+def clock_with_suspends() -> Callable[[], float]:
+    """Trio's clock, which may be a virtual one, plus the suspends that it leaves out. Any thread may read it."""
+    running = trio.lowlevel.current_clock().current_time
+    first = latest = max(_suspended_s() for _ in range(3))
+
+    def clock() -> float:
+        nonlocal latest
+        if (found := _suspended_s()) > latest + 0.01:  # less is noise
+            latest = found
+        return running() + (latest - first)
+
+    return clock
+
+
+def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
+    """The time with which a server on this database would begin now."""
+    stored = read_clock(txn)
+    return max(_latest_ms(machine, txn), wall_ms if stored is None else stored.at(wall_ms))
+
+
+def _latest_ms(machine: VersionedMachine, txn: ReadTxn) -> int:
+    return max(machine.record(txn, shard).time_ms for shard in range(machine.shard_count(txn)))
+
+
+def _ring(event: trio.Event, _: OperationOutcome) -> None:
+    event.set()
+
+
+class KvServer:
+    """Applies operations one commit after another. It can be used in place of a Raft node (`ReplicatedStateMachine`).
+    All calls come from the event loop's thread.
+
+    Invariant: the writer has at most one job with operations. Operations that arrive in the meantime wait for the next one.
+    """
+
+    def __init__(
+        self,
+        machine: VersionedMachine,
+        writer: Writer,
+        wall_ms: Callable[[], int],
+        level: int = LEVEL,
+        clock: Callable[[], float] | None = None,
+    ) -> None:
+        """`wall_ms` is the time of day, in unix ms. `level` is the one of the database's stamp. `clock` is a monotonic
+        clock in seconds that counts a suspend, by default that of this machine."""
+        self._level = level
+        self.machine = machine
+        self._now = clock or clock_with_suspends()
+        with writer.engine.read() as txn:
+            self._clock = GroupClock(self._now, wall_ms, read_clock(txn))
+            self._clock.begin(_latest_ms(machine, txn), ())
+            self._alarm = machine.alarm(txn)
+            """What the machine waits for."""
+        self._alarm_set = trio.Event()
+        self.writer = writer
+        self.no_space = False
+        self._queue: deque[_Item] = deque()
+        self._queue_bytes = 0
+        self._committing = False
+        self._count = 0
+        self._closed = False
+
+    @property
+    def view(self) -> ReadTxn:
+        """The state as of the last commit. Each call reads it anew."""
+        return _LatestCommit(self.writer)
+
+    def is_leader(self) -> bool:
+        """Always true: there is no other server."""
+        return True
+
+    def leader(self) -> PeerId | None:
+        """This server."""
+        return 0
+
+    def time_ms(self) -> int:
+        """See `ReplicatedStateMachine.time_ms`."""
+        return self._clock.time_ms()
+
+    def time_for_reads_ms(self) -> int:
+        """The time, or 0 if no key waits to expire. Any thread may ask."""
+        return 0 if self._alarm is None else self._clock.followed_ms()
+
+    def _to_store(self, slack: Slack) -> StoredTime | None:
+        return self._clock.to_store(slack) if self._level > FIRST_LEVEL else None
+
+    def _store_time(self, slack: Slack) -> None:
+        """Store the time in a commit of its own, if a key depends on it and the stored one is not good enough."""
+        if self._alarm is not None and (stored := self._to_store(slack)) is not None:
+            self.writer.submit(partial(write_clock, stored=stored), lambda _: None, WRITE)
+
+    def committed(self) -> int:
+        """See `shardkv.raftlog.levels.Level`."""
+        return self._level
+
+    async def raise_to(self, level: int) -> None:
+        """See `shardkv.raftlog.levels.Level`."""
+        check_offered(level)
+        stored = trio.Event()
+
+        def done(_: None) -> None:
+            self._level = max(self._level, level)
+            stored.set()
+
+        self.writer.submit(lambda txn: mark_level(txn, level), done, WRITE)
+        await stored.wait()
+
+    async def follow_alarms(self) -> None:
+        """Do what the machine needs at certain times, for ever."""
+        while True:
+            if self._alarm is None:
+                await self._alarm_set.wait()
+            elif self.time_ms() < self._alarm.time_ms:
+                if not self._committing:
+                    self._store_time(ALONE if self.no_space else ALONE_IF_AWAITED)
+                left_s = self._clock.clock_at(self._alarm.time_ms) - self._now()
+                with trio.move_on_after(min(max(left_s, 0.0002), LOOK_S)):
+                    await self._alarm_set.wait()
+            else:
+                answered = trio.Event()
+                self.submit(plain(self._alarm.command), partial(_ring, answered))
+                if answered.is_set():  # it was refused
+                    await trio.sleep(0.1)
+                await answered.wait()
+
+    async def role_change(self) -> None:
+        """Never returns: the role does not change."""
+        await trio.sleep_forever()
+
+    def submit(self, operation: Operation, done: Callable[[OperationOutcome], Any], idempotent: bool = False) -> None:
+        """See `ReplicatedStateMachine.submit`. `done` is called after the commit."""
+        if self._closed:
+            done(NotTaken("the server is stopping"))
+        elif len(self._queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
+            done(NotTaken("busy"))
+        elif self.no_space and self.machine.grows(operation.command):
+            done(NotTaken("no space"))
+        else:
+            self._queue.append((operation, done))
+            self._queue_bytes += len(operation.command)
+            self._next()
+
+    def _batch(self) -> list[_Item]:
+        """Take the operations of the next commit from the queue."""
+        batch: list[_Item] = []
+        size = 0
+        while self._queue and len(batch) < BATCH_MAX and size < BATCH_BYTES:
+            batch.append(self._queue.popleft())
+            size += len(batch[-1][0].command)
+        self._queue_bytes -= size
+        return batch
+
+    def _next(self) -> None:
+        if self._committing or not self._queue:
+            return
+        batch = self._batch()
+        self._committing = True
+        self._count += 1
+        at = AppliedAt(LogId(0, self._count), self.time_ms(), self._level)  # without a log, it is only a counter
+        stored = self._to_store(WITH_A_COMMIT)
+        watchers, changes = self.machine.watchers, ChangesElsewhere()
+        self.machine.watchers = changes  # the others belong to this thread
+
+        def job(txn: WriteTxn) -> tuple[list[bytes], Alarm | None]:
+            sessions = Sessions(self.machine, txn)
+            replies = [sessions.apply(operation, at) for operation, _ in batch]
+            sessions.settle()
+            write_clock(txn, stored)
+            return replies, self.machine.alarm(txn)
+
+        def committed(found: tuple[list[bytes], Alarm | None]) -> None:
+            self._committing = False
+            self.machine.watchers = watchers
+            replies, self._alarm = found
+            self._alarm_set.set()
+            self._alarm_set = trio.Event()
+            for (_, done), reply in zip(batch, replies, strict=True):
+                done(Applied(reply, at.position))
+            if isinstance(watchers, Watchers):
+                changes.tell(watchers)
+            self._next()
+
+        self.writer.submit(job, committed, WRITE)
+
+    def when_readable(
+        self,
+        read: Callable[[ReadTxn], T],
+        done: Callable[[T | NotLeader | Unknown], Any],
+        *,
+        early: bool = False,
+        anywhere: bool = False,
+        caller: Caller | None = None,
+    ) -> None:
+        """See `ReplicatedStateMachine.when_readable`. The read is made at once. The last commit contains all writes
+        that were acknowledged."""
+        if caller is not None:
+            again = partial(self.when_readable, read, done, early=early, anywhere=anywhere, caller=caller)
+            if caller.gone or caller.postpone(again):
+                return
+        with self.writer.engine.read() as txn:
+            value = read(txn)
+        done(value)
+
+    def close(self) -> None:
+        """Refuse the operations that wait. The commit in progress is still answered. Drain the writer afterwards: the
+        time may have to be stored."""
+        self._store_time(ALONE if self.no_space else WITH_A_COMMIT)
+        self._closed = True
+        queue, self._queue, self._queue_bytes = self._queue, deque(), 0
+        for _, done in queue:
+            done(NotTaken("the server is stopping"))
+
+
+class _LatestCommit:
+    """A view that reads from the last commit in each call."""
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """See `ReadTxn.get`."""
+        with self._writer.engine.read() as txn:
+            return txn.get(table, key)
+
+    def scan(self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False) -> Any:
+        """See `ReadTxn.scan`."""
+        with self._writer.engine.read() as txn:
+            return iter(list(txn.scan(table, start, stop, reverse=reverse)))
+
+    def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
+        """See `ReadTxn.last`."""
+        with self._writer.engine.read() as txn:
+            return txn.last(table, start, stop)

@@ -1,0 +1,95 @@
+"""The tokens of programs, in addition to the cluster's secret and the operator's token.
+
+The controllers keep the list, and `shardkv token` changes it. Every peer asks for it every `ASK_S` seconds. So a new
+token works within seconds. A withdrawn one stops working within seconds, and its connections are closed. If the
+controllers do not answer, a peer goes on with the last list, which it also keeps in its directory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import TOKENS
+from shardkv.errors import Refused, Unavailable
+from shardkv.protocol import Code, checked_int
+from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
+
+ASK_S = 2.0
+"""How often a peer asks for the list, in seconds."""
+FILE = "tokens"
+TOKENS_MAX = 1000
+NAME_MAX = 64
+
+
+class Grant(NamedTuple):
+    """A token as the controllers store it: by its verifier (see `shardkv.raftlog.net.access`)."""
+
+    name: str
+    verifier: bytes
+    role: Role
+    made_ms: int
+
+
+def checked_grant(value: Any) -> Grant:
+    """Raises `CodecError`."""
+    name, verifier, role, made_ms = array(value, 4)
+    if type(name) is not str or not 0 < len(name) <= NAME_MAX or not name.isprintable():
+        raise CodecError(f"the name of a token is 1 to {NAME_MAX} printable characters")
+    if type(verifier) is not bytes or len(verifier) != TOKEN_BYTES:
+        raise CodecError(f"the verifier of a token is {TOKEN_BYTES} bytes")
+    return Grant(
+        name,
+        verifier,
+        Role(checked_int(role, Role.READ, Role.ADMIN, "the role of a token")),
+        checked_int(made_ms, 0, 1 << 62, "a time"),
+    )
+
+
+def checked_grants(value: Any) -> tuple[Grant, ...]:
+    """Raises `CodecError`."""
+    rows = array(value)
+    if len(rows) > TOKENS_MAX:
+        raise CodecError(f"{len(rows)} tokens; at most {TOKENS_MAX}")
+    return tuple(checked_grant(row) for row in rows)
+
+
+class TokenWatch:
+    """Keeps one peer's list of tokens up to date. Calls `changed` after each change."""
+
+    def __init__(self, access: Access, controllers: GroupCaller, directory: Path, changed: Callable[[], None]) -> None:
+        self._access = access
+        self._controllers = controllers
+        self._file = directory / FILE
+        self._changed = changed
+        self._grants: tuple[Grant, ...] = ()
+
+    async def run(self) -> None:
+        """Ask for the list again and again, for ever."""
+        with suppress(OSError, CodecError):  # without a list nobody but the operator and the peers gets in
+            self._take(checked_grants(loads(self._file.read_bytes())))
+        while True:
+            with suppress(Unavailable, Refused, CodecError):
+                body = await self._controllers.call(TOKENS, [], deadline_s=ASK_S)
+                if body[0] == Code.OK:
+                    self._take(checked_grants(array(body, 2)[1]))
+            await trio.sleep(ASK_S)
+
+    def _take(self, grants: tuple[Grant, ...]) -> None:
+        if grants == self._grants:
+            return
+        self._grants = grants
+        self._access.grant({grant.verifier: grant.role for grant in grants})
+        self._changed()
+        with suppress(OSError):
+            beside = self._file.with_suffix(".new")
+            beside.unlink(missing_ok=True)
+            beside.touch(0o600)  # who has a verifier could play a server, and learn the token of who connects to it
+            beside.write_bytes(dumps([list(grant) for grant in grants]))
+            beside.replace(self._file)

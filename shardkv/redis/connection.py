@@ -1,0 +1,335 @@
+"""One connection of a Redis client: what it has sent, what it has not read, and the limits for both.
+
+`shardkv.redis.server` does its commands, and tells it when its socket is ready.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
+from shardkv.redis.commands import Action, RedisError, size_of
+from shardkv.redis.protocol import CommandReader, encode
+
+if TYPE_CHECKING:
+    from shardkv.redis.server import RedisServer
+
+READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
+TOGETHER, TOGETHER_BYTES = 64, 256 << 10
+"""The most commands of one connection, and their bytes, that are done together."""
+UNREAD_TIMES = 8
+"""Replies to writes and ECHO cannot wait. With them, so many times `unread_all_max` may be unread."""
+PLACE_S = 3.0
+"""A long command that has no place after this time is refused. Its client would soon give up, and send it again."""
+ARRIVING_S = 1.0
+"""A long command that has not arrived after this time gives its place to the next one. Then only `Kept` limits it."""
+STRANGER_COMMANDS = 16
+"""A client that has sent so many commands, and has not proved a token, is disconnected."""
+
+
+class Kept:
+    """Limits the bytes that all connections keep together. Above the limit, the token that keeps most loses the
+    connection that has kept some for longest."""
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._sizes: dict[Connection, int] = {}
+
+    def note(self, connection: Connection, size: int) -> None:
+        """A connection keeps this many bytes now. Few do not count."""
+        if size <= RECEIVE_BYTES:
+            self._sizes.pop(connection, None)
+            return
+        self._sizes[connection] = size
+        while sum(self._sizes.values()) > self._most:
+            self._close(self._of_largest_token()[0], "has done so for longest")
+
+    def _of_largest_token(self) -> list[Connection]:
+        sums = Counter[bytes]()
+        for connection, size in self._sizes.items():
+            sums[connection.token] += size
+        token = sums.most_common(1)[0][0]
+        return [connection for connection in self._sizes if connection.token == token]
+
+    def _close(self, connection: Connection, why: str) -> None:
+        self.note(connection, 0)
+        connection.close(f"the clients of its token keep too many bytes, and this one {why}")
+
+
+class Unread(Kept):
+    """Replies that clients have not read. Above `enough` bytes, the large reads of tokens that have such replies wait."""
+
+    def __init__(self, enough: int) -> None:
+        super().__init__(UNREAD_TIMES * enough)
+        self._enough = enough
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def note(self, connection: Connection, size: int) -> None:
+        """See `Kept.note`."""
+        if size < self._sizes.get(connection, 0):
+            self._waiting.unpark_all()
+        super().note(connection, size)
+
+    def too_many(self) -> list[Connection]:
+        """The connections with unread replies, if those are above the limit."""
+        return list(self._sizes) if sum(self._sizes.values()) > self._enough else []
+
+    def full(self, token: bytes) -> bool:
+        """Whether large reads of this token must wait."""
+        return any(connection.token == token for connection in self.too_many())
+
+    async def room(self, token: bytes) -> None:
+        """Wait until they need not."""
+        while self.full(token):
+            await self._waiting.park()
+
+    def close_stalled(self) -> None:
+        """Above the limit, the token that keeps most loses the connections that made no progress since the last call."""
+        for connection in self._of_largest_token() if self.too_many() else ():
+            if connection.stalled:
+                self._close(connection, "reads nothing")
+        for connection in self._sizes:
+            connection.stalled = True
+
+
+class Connection:
+    """One client. Its commands are done in order.
+
+    Invariant: no command begins while one is being done, or while replies wait for the client. But in the second case we
+    go on reading, because many clients send a whole pipeline before they read.
+    """
+
+    def __init__(self, server: RedisServer, fd: int, number: int) -> None:
+        self.server = server
+        self.fd = fd
+        self.number = number
+        self.client: Client
+        """Sends its commands to other peers, once it has proved a token."""
+        self.reader = CommandReader()
+        self.protocol = 2
+        self.name = b""
+        self.token = b""
+        """The id of the token that it has proved."""
+        self.known = trio.Event()
+        """Set when it has proved a token, or is closed."""
+        self.closed = trio.Event()
+        self.busy = False
+        """A command is being done."""
+        self.resumes = False
+        """The server is about to call `go_on`."""
+        self.ends = False
+        """Close it when everything is sent."""
+        self.queued: list[Action] | None = None
+        """The commands since MULTI."""
+        self.queued_bytes = 0
+        """How many bytes they have."""
+        self.broken = False
+        """One of them was wrong."""
+        self.watched: dict[bytes, int] = {}
+        """The versions of the keys that the client watches; 0 if they were missing."""
+        self.failed_watches = 0
+        """How many WATCH commands have not succeeded since the last EXEC, DISCARD or UNWATCH."""
+        self.stalled = False
+        """No byte came or went since `Unread.close_stalled`."""
+        self._ahead = bytearray()
+        """What came while replies waited. The reader gets it in pieces, as from the socket."""
+        self._all_read = False
+        """The client sends nothing more, but may still read."""
+        self.one_by_one: list[Action] = []
+        """Reads that were too large together. They come before the next command."""
+        self._next: list[bytes] | None = None
+        """A command that was given back."""
+        self._replies: list[bytes] = []
+        self._rest: bytes | memoryview = b""
+        """What the socket did not take yet."""
+        self._rest_bytes = 0
+        """How much memory that takes: all of it is kept until the last byte is sent."""
+        self._tries = 0
+        """How many commands it has sent before it proved a token."""
+        self._events = READABLE
+        self._long: trio.CancelScope | None = None
+        """If the incomplete command is long: the scope in which it has a place, or waits for one."""
+        self._moved = trio.lowlevel.ParkingLot()
+        """Here `take_place` waits until that command has arrived, and then until it is done."""
+
+    def close(self, why: str = "") -> None:
+        """Close it soon. Commands that are being done still take effect."""
+        if why:
+            self.server.troubles(f"a Redis client was disconnected: {why}", why)
+        self._rest = b""
+        self._ahead.clear()
+        if self._long:
+            self._long.cancel()
+        self.closed.set()
+        self.known.set()
+
+    def _listen(self, events: int) -> None:
+        if events != self._events:
+            self._events = events
+            self.server.epoll.modify(self.fd, events)
+
+    def on_events(self, events: int) -> None:
+        """The socket is ready, or broken."""
+        if events & (select.EPOLLHUP | select.EPOLLERR):
+            self.close()
+        elif events & WRITABLE:
+            self.go_on()
+        elif (self.busy or self.resumes) and not self._rest:
+            self._listen(0)
+        else:
+            self._read()
+
+    def _read(self) -> None:
+        try:
+            data = os.read(self.fd, max(min(RECEIVE_BYTES, self.reader.limit_bytes), self.reader.wanted))
+        except BlockingIOError:
+            return
+        except OSError:
+            data = b""
+        if self._rest:
+            self._ahead += data
+            self._all_read, self.stalled = not data, False
+            self._wait_for_client()
+            self._note_arriving()
+        elif data:
+            self.reader.feed(data)
+            self.go_on()
+        else:
+            self.close()
+
+    def _wait_for_client(self) -> None:
+        self._listen(WRITABLE if self._all_read or not self.known.is_set() else WRITABLE | READABLE)
+
+    def _note_arriving(self) -> None:
+        size = self.reader.waiting + len(self._ahead) + self.queued_bytes
+        if self._next:
+            size += size_of(self._next)
+        if not self.closed.is_set():
+            self.server.arriving.note(self, size)
+
+    def _resume(self) -> None:
+        self.resumes = True
+        self.server.continue_soon(self)
+
+    def go_on(self) -> None:
+        """Do the next commands, until one has to wait, the client does not take the replies, or others have their turn."""
+        self.resumes = False
+        self.flush()
+        if self._rest:
+            return  # if another flush sent the rest, no event would come for the commands that wait
+        for _ in range(TOGETHER):
+            if self.busy or self.ends or self.closed.is_set():
+                break
+            if self.one_by_one:
+                self.server.ask(self, [self.one_by_one.pop(0)])
+                break
+            if (words := self._next_or_end()) is None:
+                if self._ahead:
+                    size = max(RECEIVE_BYTES, self.reader.wanted)
+                    self.reader.feed(bytes(self._ahead[:size]))
+                    del self._ahead[:size]
+                    self._resume()
+                elif not (self._long or self.ends) and self.reader.waiting + self.reader.wanted > RECEIVE_BYTES:
+                    self._long, self.busy = trio.CancelScope(), True
+                    self.server.wait_for_place(self, self._long)
+                break
+            if words:
+                self.server.begin(self, words)
+            if not self.known.is_set():
+                self._tries += 1
+                self.ends = self.ends or self._tries == STRANGER_COMMANDS
+        else:
+            if not self.busy:
+                self._resume()
+        self.flush()
+        self._note_arriving()
+
+    def _next_or_end(self) -> list[bytes] | None:
+        try:
+            return self.next()
+        except RedisError as error:
+            self.ends = True
+            self.reply(error)
+            self.flush()
+            return None
+
+    def next(self) -> list[bytes] | None:
+        """See `CommandReader.next`."""
+        words, self._next = self._next, None
+        if words is None and (words := self.reader.next()) is not None and self._long:
+            self._long = None
+            self._moved.unpark_all()
+        return words
+
+    async def take_place(self, places: trio.Semaphore, scope: trio.CancelScope) -> None:
+        """Go on with a long command when there is a place, and keep that until the command is done."""
+        with scope, trio.move_on_after(PLACE_S) as waiting:
+            async with places:
+                await trio.lowlevel.checkpoint_if_cancelled()
+                waiting.deadline = inf
+                self.finish([])
+                with trio.move_on_after(ARRIVING_S):
+                    await self._moved.park()
+                if self.busy and not self._long:
+                    await self._moved.park()
+                return
+        self.reader.drop()
+        self.finish([])
+
+    def give_back(self, words: list[bytes]) -> None:
+        """The next command is to be this one again."""
+        self._next = words
+
+    def reply(self, value: Any) -> None:
+        """Add a reply to what is sent next."""
+        self._replies.append(encode(value, self.protocol))
+
+    def finish(self, replies: Sequence[Any]) -> None:
+        """The commands that were being done have these replies."""
+        self.busy = False
+        if self._moved:
+            self._moved.unpark_all()
+        if not self.closed.is_set():
+            for value in replies:
+                self.reply(value)
+            if self.one_by_one or self._next is not None or self.reader.waiting or self._ahead:
+                self._resume()
+            self.flush()
+
+    def flush(self) -> None:
+        """Send what the socket takes."""
+        if self.closed.is_set():
+            return
+        if not (self._replies or self._rest or self.ends) and self._events == READABLE:
+            return
+        while self._rest or self._replies:
+            if not self._rest:
+                self._rest = b"".join(self._replies)
+                self._rest_bytes = len(self._rest)
+                self._replies.clear()
+            try:
+                sent = os.write(self.fd, self._rest)
+            except BlockingIOError:
+                break
+            except OSError:
+                self.close()
+                return
+            self.stalled = False
+            self._rest = memoryview(self._rest)[sent:] if sent < len(self._rest) else b""
+        self.server.unread.note(self, self._rest_bytes + sum(map(len, self._replies)) if self._rest else 0)
+        if self._rest:
+            self._wait_for_client()
+        elif self.ends:
+            self.close()
+        elif not (self.busy or self.resumes):
+            self._listen(READABLE)
+        elif self._events & WRITABLE:
+            self._listen(0)

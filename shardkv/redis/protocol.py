@@ -1,0 +1,197 @@
+"""RESP2 and RESP3: commands from the bytes that Redis' clients send, and the bytes of replies. No I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from shardkv.redis.commands import WORD_BYTES, RedisError
+
+STRANGER_WORDS = 10
+"""The most words in a command of a client that has not proved a token. HELLO needs seven."""
+STRANGER_BYTES = 4 << 10
+"""The longest command of a client that has not proved a token ..."""
+COMMAND_BYTES = 4 << 20
+"""... and of one that has. Also the most that it may send between MULTI and EXEC."""
+NUMBER_BYTES = 32
+"""The longest line with the length of a word."""
+SKIPPED_BYTES, SKIPPED_WORDS = 512 << 20, 1 << 20
+"""The longest word, and the most words, of a command that is too long, but leaves the connection open."""
+TOO_LONG = b"(TOO LONG)"
+"""Stands for such a command."""
+LINE_BYTES = 64 << 10
+"""The longest command on a line of its own, as people type it."""
+
+
+class CommandReader:
+    """Takes commands out of the bytes that a client sends. A command is a list of words. It comes as an array of them, or
+    on a line. `limit_bytes` is the most that one may have. A longer one is skipped, and becomes `TOO_LONG`. But a stranger's
+    is an error.
+
+    (The package hiredis does this ten times as fast. But it makes room for as many words as a client announces: 13 bytes
+    of a stranger cost 8 GB, and stopped the process for four seconds.)
+    """
+
+    def __init__(self) -> None:
+        self.limit_bytes = STRANGER_BYTES
+        self.wanted = 0
+        """How many bytes the next word lacks."""
+        self.too_long_name = b""
+        """How the last command began that became `TOO_LONG`."""
+        self.was_dropped = False
+        """Whether `drop` was the reason for that."""
+        self._drops = False
+        self._data = b""
+        self._at = 0
+        """Where the next command begins in the data, or its next word. After a long word this may be still to come."""
+        self._words: list[bytes] = []
+        self._count = 0
+        """How many words the present command has; 0 between two commands."""
+        self._room = 0
+        """How many more bytes it may have."""
+        self._skipped = 0
+        """How many of its words were skipped."""
+        self._wrong = ""
+        """Why nothing more can be read. What follows may be the bytes of a value, and must not be taken for commands."""
+
+    @property
+    def waiting(self) -> int:
+        """How many bytes have come that no command has taken."""
+        return max(len(self._data) - self._at, 0) + (self.limit_bytes - self._room if self._words else 0)
+
+    @property
+    def _stranger(self) -> bool:
+        return self.limit_bytes == STRANGER_BYTES
+
+    def feed(self, data: bytes) -> None:
+        """These bytes have come."""
+        skip = max(self._at - len(self._data), 0)
+        self._data = self._data[self._at :] + data if self._at < len(self._data) else data
+        self._at = skip
+
+    def drop(self) -> None:
+        """Skip the rest of the incomplete command, as if it were too long."""
+        self._drops = self._count > 0
+
+    def next(self) -> list[bytes] | None:
+        """The next command, which may be empty. None if it is not complete. Raises `RedisError` if this is none, and then
+        each time."""
+        if self._wrong:
+            raise RedisError(self._wrong)
+        try:
+            return self._next()
+        except RedisError as error:
+            self._wrong = str(error)
+            raise
+        finally:
+            size = len(self._data)
+            if 2 * self._at > size:  # not each time: that would copy a pipeline once for each command
+                self._data, self._at = self._data[self._at :], max(self._at - size, 0)
+
+    def _next(self) -> list[bytes] | None:
+        if not self._count and (line := self._begin()) is not None:
+            return line
+        data, at, words, room = self._data, self._at, self._words, self._room
+        size = len(data)
+        for _ in range(self._count - len(words) - self._skipped):
+            end = data.find(b"\r\n", at, at + NUMBER_BYTES)
+            length = _number(data, at, end, b"$") if end > 0 else -1
+            if not 0 <= length <= room or self._drops:
+                if end < 0 and size - at < NUMBER_BYTES:
+                    break
+                if self._stranger or not 0 <= length <= SKIPPED_BYTES:
+                    raise RedisError("ERR Protocol error: invalid bulk length")
+                self._skipped += 1
+                at = end + 2 + length + 2
+                continue
+            begin, end = end + 2, end + 2 + length
+            if end + 2 > size:
+                self.wanted = end + 2 - size
+                break
+            words.append(data[begin:end])
+            room -= length + WORD_BYTES
+            at = end + 2
+        self._at, self._room = at, room
+        if not self._count or len(words) + self._skipped < self._count:
+            return None
+        self._words, self._count, self.wanted = [], 0, 0
+        if self._skipped:
+            self._skipped, self.too_long_name = 0, words[0][:NUMBER_BYTES] if words else b""
+            self.was_dropped, self._drops = self._drops, False
+            return [TOO_LONG]
+        return words
+
+    def _begin(self) -> list[bytes] | None:
+        """Read how many words the next command has. If it is on a line, or empty, return it."""
+        data, begin, most = self._data, self._at, min(LINE_BYTES, self.limit_bytes)
+        end = data.find(b"\n", begin, begin + most)
+        if end < 0:
+            if len(data) - begin >= most:
+                raise RedisError("ERR Protocol error: too big inline request")
+            return None
+        if data[begin] != 0x2A:
+            # Quotes take long to read, and a stranger needs none.
+            words = data[begin:end].split(None, STRANGER_WORDS - 1) if self._stranger else _typed(data[begin:end])
+            self._at = end + 1
+            return words
+        count = _number(data, begin, end, b"*")
+        if not -1 <= count <= (STRANGER_WORDS if self._stranger else SKIPPED_WORDS):
+            raise RedisError("ERR Protocol error: invalid multibulk length")
+        self._at = end + 1
+        if count <= 0:
+            return []
+        self._count, self._room = count, self.limit_bytes
+        return None
+
+
+def _number(data: bytes, at: int, end: int, kind: bytes) -> int:
+    """The number after a character that says its kind. -2 if there is none."""
+    try:
+        return int(data[at + 1 : end]) if data[at] == kind[0] else -2
+    except ValueError:
+        return -2
+
+
+_QUOTED = re.compile(rb"""\\(.)|'([^']*+)'|"((?:[^"\\]++|\\.)*+)["]""")
+_WORD = re.compile(rb"""(?:[^\s'"\\]++|\\.|'[^']*+'|"(?:[^"\\]++|\\.)*+")++""")
+_LINE = re.compile(rb"(?:\s++|%b)*+" % _WORD.pattern)
+_ESCAPED = re.compile(rb'\\(["\\])')
+
+
+def _typed(line: bytes) -> list[bytes]:
+    """The words of a line, with quotes as in a shell. (`shlex` takes 90 ms for one long word.)"""
+    if not _LINE.fullmatch(line):
+        raise RedisError("ERR Protocol error: unbalanced quotes in request")
+    # A line has no newline, so that can stand between the words while their quotes are removed.
+    words = b"\n".join(_WORD.findall(line))
+    return _QUOTED.sub(_unquoted, words).split(b"\n") if words else []
+
+
+def _unquoted(found: re.Match[bytes]) -> bytes:
+    return b"".join(_ESCAPED.split(found[3])) if found[3] else found[1] or found[2] or b""
+
+
+ABORTED = object()
+"""The reply to EXEC if a watched key has changed."""
+
+
+def encode(value: Any, protocol: int) -> bytes:
+    """A reply in RESP2 or RESP3."""
+    if value is ABORTED:
+        return b"*-1\r\n" if protocol == 2 else b"_\r\n"
+    match value:
+        case bytes():
+            return b"$%d\r\n%b\r\n" % (len(value), value)
+        case None:
+            return b"$-1\r\n" if protocol == 2 else b"_\r\n"
+        case int():
+            return b":%d\r\n" % value
+        case str():
+            return b"+%b\r\n" % value.encode()
+        case RedisError():
+            return b"-%b\r\n" % " ".join(str(value).split()).encode()
+        case dict():
+            items = [item for pair in value.items() for item in pair]
+            head = b"*%d\r\n" % len(items) if protocol == 2 else b"%%%d\r\n" % len(value)
+            return head + b"".join(encode(item, protocol) for item in items)
+    return b"*%d\r\n" % len(value) + b"".join(encode(item, protocol) for item in value)

@@ -1,0 +1,742 @@
+"""The port for Redis' clients: RESP2 and RESP3, on a peer that has `redis` in its settings.
+
+`shardkv.redis.commands` says what the commands on keys do, and `shardkv.redis.protocol` how they are sent. Each peer
+answers for all keys. If it leads the group of a key, it gives the command to its own node; otherwise a client of this
+process sends it to the right peer, with the user's token. So that peer applies the user's role and limits.
+
+**Connections** are in `shardkv.redis.connection`. One task reads from all of them, because a task for each one takes three
+times as long. The commands of one connection are done in order. Those that a client sends without waiting for the replies are
+done together, as far as they are alike: then the order counts only in each shard.
+
+**The rules**:
+
+* An unknown outcome is an error reply. The connection stays open, because clients send a command again when it breaks.
+* Every limit is checked before memory is used.
+"""
+
+from __future__ import annotations
+
+import hmac
+import os
+import resource
+import select
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from random import Random
+from time import perf_counter
+from typing import Any
+
+import trio
+
+from shardkv.client.api import Client, make_client
+from shardkv.client.router import Router
+from shardkv.errors import KvError, Maybe
+from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Step, Transact, encode_command
+from shardkv.raftlog.codec import loads
+from shardkv.raftlog.net.access import Access, Role, Token, token_id
+from shardkv.raftlog.net.address import Address
+from shardkv.raftlog.net.base import RequestSink
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, tune
+from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.redis.commands import (
+    ANY,
+    EXTEND,
+    SCRIPTS,
+    STEPS_TOGETHER,
+    SYNTAX,
+    TOO_MANY_STEPS,
+    WORD_BYTES,
+    Action,
+    Entry,
+    Job,
+    KeyCalls,
+    RedisError,
+    TooLarge,
+    answers,
+    error_of,
+    integer,
+    joined,
+    key_commands,
+    read_at_once,
+    rows_in,
+    script_of,
+    size_of,
+    watched,
+)
+from shardkv.redis.connection import READABLE, TOGETHER, TOGETHER_BYTES, WRITABLE, Connection, Kept, Unread
+from shardkv.redis.protocol import ABORTED, COMMAND_BYTES, TOO_LONG, encode
+
+DEADLINE_S = 4.0
+"""How long a command may take. Clients give up after about five seconds, and then send it again."""
+CLIENTS = 8
+"""How many of our clients, each with its session, send the commands of one token to other peers."""
+CONNECTIONS_MAX = 10_000
+SPARE_FILES = 1024
+"""How many files the rest of the peer may open."""
+EVENTS = 128
+"""How many connections to take from `epoll` at a time."""
+TURN_S = 0.002
+"""After this long, no further connection is served until the rest of the peer has had its turn."""
+LARGE_AT_ONCE, LARGE_BYTES = 3, 8 << 20
+"""How many commands on many keys are done at once for one token, and the bytes of their keys and of those that wait."""
+TRY_AGAIN = "TRYAGAIN nothing was done: too many commands on many keys, or unread replies, wait for this token"
+STALLED_S = 2.0
+"""While too many replies are unread, a client must read or send something in each such time."""
+TOKENS_S = 1.0
+"""How often to look for connections whose token was removed."""
+NAME_BYTES = 1024
+"""The longest name that a client may give itself."""
+VERSION = b"7.2.0"
+"""The version of Redis whose commands these are. Some clients look at it."""
+
+
+class _Request:
+    """A request to this peer's own node. See `shardkv.raftlog.net.base.Request`."""
+
+    __slots__ = ("args", "method", "reply", "token")
+
+    role = Role.WRITE  # the port has checked the user's role
+    gone = False
+
+    def __init__(self, method: Method, args: list[Any], token: bytes, reply: Callable[[Any], None]) -> None:
+        self.method = int(method)
+        self.args = args
+        self.token = token
+        self.reply = reply
+
+    def rest(self, *, resting: bool) -> None:
+        """See `Request.rest`. There are no limits here."""
+
+    def postpone(self, again: Callable[[], None]) -> bool:
+        """Never: a connection has one such request at a time."""
+        return False
+
+
+# --- the server ------------------------------------------------------------------------------------------------------
+
+
+FIND_GROUPS_S = 1.0
+"""How often a new port asks the controllers, until the cluster has a group."""
+
+
+def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user: Token | None) -> tuple[Client, ...]:
+    """The clients that send a user's commands to other peers. They share what they know about the groups."""
+    first = make_client(rpc if user is None else rpc.with_secret(user.secret), controllers, rng, deadline_s=DEADLINE_S)
+    return first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
+
+
+_ROWS: dict[Method, Callable[..., list[Any]]] = {
+    Method.GET: lambda value, version: [[value, version, None]],
+    Method.TTL: lambda left_ms: [[b"", 0, left_ms]],
+}
+"""The result of a `GetStep` from the reply of the node."""
+
+
+def _rows(replies: list[list[Any]]) -> list[Any] | None:
+    """The same for GET_MANY. None if some keys were left out."""
+    rows = rows_in(replies)
+    return rows if len(rows) == len(replies) else None
+
+
+class _Share:
+    """The commands of one token that take much time and memory, so that few are done at once: those on many keys (`run`),
+    and long ones (`long_places`). `room` waits until there is room for a reply."""
+
+    def __init__(self, room: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint, long_places: int = 1) -> None:
+        self.long_places = trio.Semaphore(long_places)
+        self._room = room
+        self._places = trio.Semaphore(LARGE_AT_ONCE)
+        self._size = 0
+
+    async def run(self, size: int, call: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+        """Make a call when it has its turn. Its command has `size` bytes. Raises `RedisError` if it cannot wait."""
+        if self._size + size > LARGE_BYTES:
+            raise RedisError(TRY_AGAIN)
+        self._size += size
+        try:
+            with trio.move_on_after(DEADLINE_S) as waiting:
+                async with self._places:
+                    await self._room()
+                    if not waiting.cancel_called:
+                        waiting.deadline = inf  # the call has its own
+                        return await call(*args)
+            raise RedisError(TRY_AGAIN)
+        finally:
+            self._size -= size
+
+
+class RedisServer:
+    """Answers Redis' clients at one port. `clients_of` is called once for each user. `node` is the number of the
+    group that this peer belongs to, and what takes its requests. `access` has the tokens that clients must prove; without
+    it, everybody may do everything."""
+
+    def __init__(
+        self,
+        clients_of: Callable[[Token | None], Sequence[Client]],
+        wall_ms: Callable[[], int],
+        *,
+        node: tuple[int, RequestSink] | None = None,
+        access: Access | None = None,
+        limits: ServerLimits | None = None,
+        on_trouble: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self._limits = limits or ServerLimits()
+        self._clients_of = clients_of
+        self._clients: dict[bytes, Sequence[Client]] = {}
+        self._router = clients_of(None)[0]._router
+        """Knows the groups before the first user comes. By then the controllers may be down."""
+        self.troubles = Troubles(on_trouble)
+        self.arriving = Kept(self._limits.arriving_bytes_max)
+        self.unread = Unread(self._limits.unread_all_max)
+        self._node = node
+        self._access = access
+        self._actions = key_commands(wall_ms)
+        self._calls = KeyCalls()
+        self._others = self._other_commands(wall_ms)
+        self._count = 0
+        self._open: dict[int, Connection] = {}
+        self._strangers: dict[Connection, None] = {}
+        """Those that have not proved a token."""
+        self._shares: dict[bytes, _Share] = {}
+        self._asked: list[_Request] = []
+        """What the node gets next."""
+        self._ready: list[Connection] = []
+        self._wake = trio.Event()
+
+    # --- the port ----------------------------------------------------------------------------------------------------
+
+    async def serve(
+        self, address: Address, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Listen until cancelled. Raises `OSError` if it cannot listen."""
+        self._most = _allow_files(CONNECTIONS_MAX)
+        listeners = await trio.open_tcp_listeners(address[1], host=address[0])
+        task_status.started((address[0], listeners[0].socket.getsockname()[1]))
+        with select.epoll() as self.epoll:
+            async with trio.open_nursery() as self._nursery:
+                self._nursery.start_soon(self._read)
+                self._nursery.start_soon(self._continue)
+                self._nursery.start_soon(self._check_tokens)
+                self._nursery.start_soon(self._check_progress)
+                self._nursery.start_soon(self._find_groups)
+                await trio.serve_listeners(self._connection, listeners)
+
+    async def _find_groups(self) -> None:
+        while True:
+            with suppress(KvError):
+                if (await self._router.refresh()).current.groups:
+                    break
+            await trio.sleep(FIND_GROUPS_S)
+        for clients in self._clients.values():
+            clients[0]._router.learn_from(self._router)
+
+    async def _connection(self, stream: trio.SocketStream) -> None:
+        self._count += 1
+        connection = Connection(self, stream.socket.fileno(), self._count)
+        async with stream:
+            if len(self._open) >= self._most:
+                if not self._strangers:
+                    self.troubles(f"more than {self._most} Redis clients: one is refused", "clients")
+                    return
+                oldest = next(iter(self._strangers))
+                del self._strangers[oldest]
+                oldest.close("too many clients, and it has not proved a token")
+            with suppress(OSError):  # it may be gone already: then reading says so
+                tune(stream, self._limits.silence_s)
+            self._open[connection.fd] = connection
+            self._strangers[connection] = None
+            self.epoll.register(connection.fd, READABLE)
+            try:
+                if self._access is None:
+                    self._welcome(connection, None)
+                with trio.move_on_after(self._limits.handshake_s):
+                    await connection.known.wait()
+                if connection.known.is_set():
+                    await connection.closed.wait()
+            finally:
+                connection.closed.set()
+                self.epoll.unregister(connection.fd)
+                del self._open[connection.fd]
+                self._strangers.pop(connection, None)
+                self.arriving.note(connection, 0)
+                self.unread.note(connection, 0)
+
+    async def _check_tokens(self) -> None:
+        while self._access is not None:
+            await trio.sleep(TOKENS_S)
+            for connection in list(self._open.values()):
+                if connection.token and self._access.find(connection.token) is None:
+                    connection.close("its token was withdrawn")
+                    await trio.lowlevel.checkpoint()
+
+    async def _check_progress(self) -> None:
+        while True:
+            await trio.sleep(STALLED_S)
+            # Try to send: `epoll` says nothing until a slow client has read a megabyte or so.
+            await self._serve_each([(connection, WRITABLE) for connection in self.unread.too_many()])
+            self.unread.close_stalled()
+
+    async def _read(self) -> None:
+        """Read from the connections that have sent something."""
+        while True:
+            await trio.lowlevel.wait_readable(self.epoll.fileno())
+            await self._serve_each([(self._open[fd], events) for fd, events in self.epoll.poll(0, EVENTS)])
+
+    async def _continue(self) -> None:
+        """Do the commands that had to wait for others of their connections."""
+        while True:
+            await self._wake.wait()
+            self._wake = trio.Event()
+            ready, self._ready = self._ready, []
+            await self._serve_each([(connection, WRITABLE) for connection in ready])
+
+    async def _serve_each(self, ready: Sequence[tuple[Connection, int]]) -> None:
+        """Give connections their events, in turns of `TURN_S`."""
+        until = perf_counter() + TURN_S
+        for connection, events in ready:
+            if not connection.closed.is_set():
+                connection.on_events(events)
+            if perf_counter() >= until:
+                self._give()
+                await trio.lowlevel.checkpoint()
+                until = perf_counter() + TURN_S
+        self._give()
+
+    def continue_soon(self, connection: Connection) -> None:
+        """A connection has more commands to do. Not now, because this may be a turn of the node."""
+        self._ready.append(connection)
+        self._wake.set()
+
+    def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
+        """The beginning of a long command has come. The rest stays in the socket until there is a place for it."""
+        self._nursery.start_soon(connection.take_place, self._shares[connection.token].long_places, scope)
+
+    def _give(self) -> None:
+        """Pass the requests to this peer's node, as one batch."""
+        if self._asked and self._node is not None:
+            asked, self._asked = self._asked, []
+            self._node[1](asked)
+
+    # --- commands ----------------------------------------------------------------------------------------------------
+
+    def begin(self, connection: Connection, words: list[bytes]) -> None:
+        """Do a command, or begin it: then the connection is busy."""
+        try:
+            reply = self._do(connection, words[0].upper(), words[1:])
+        except RedisError as error:
+            # Its traceback has this frame. That cycle would keep the words until the garbage collector comes.
+            reply, connection.broken = RedisError(*error.args), True
+        if not connection.busy:
+            connection.reply(reply)
+
+    def _do(self, connection: Connection, name: bytes, words: list[bytes]) -> Any:
+        if name == b"WATCH" or (name == TOO_LONG and connection.reader.too_long_name.upper() == b"WATCH"):
+            connection.failed_watches += 1  # until it has succeeded
+        entry = self._actions.get(name) or self._calls.table.get(name) or self._others.get(name)
+        if entry is None:
+            self._allow(connection, Role.READ)
+            shown = " ".join(f"'{word[:128].decode('latin-1')}'" for word in words[:8])
+            raise RedisError(f"ERR unknown command '{name.decode('latin-1'):.128}', with args beginning with: {shown}")
+        self._allow(connection, entry.role)
+        entry.check(name, words)
+        if connection.queued is not None and words:
+            connection.queued_bytes += size_of(words)
+            if connection.queued_bytes > COMMAND_BYTES:
+                connection.queued.clear()
+                connection.queued_bytes = COMMAND_BYTES
+                raise RedisError(f"ERR the commands after MULTI have more than {COMMAND_BYTES >> 20} MiB")
+        if name in self._actions:
+            return self._act(connection, entry.do(*words))
+        if connection.queued is not None and name not in _WITHIN_MULTI:
+            raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
+        if name in self._calls.table:
+            return self._call_large(connection, words, entry.do, connection.client, *words)
+        return entry.do(connection, *words)
+
+    def _allow(self, connection: Connection, needed: Role) -> None:
+        """Raises `RedisError` if the client's token does not give this role, or not any more."""
+        if self._access is not None and needed:
+            found = self._access.find(connection.token)
+            if found is None:
+                raise RedisError("NOAUTH Authentication required. The password is a token of this cluster")
+            if found[1] < needed:
+                why = f"this command needs the role {needed.name.lower()}, and the token gives {found[1].name.lower()}"
+                raise RedisError(f"NOPERM {why}")
+
+    def _act(self, connection: Connection, action: Action) -> Any:
+        if connection.queued is not None:
+            connection.queued.append(action)
+            return "QUEUED"
+        actions = [action]
+        if connection.reader.waiting:
+            self._add_similar(connection, actions)
+        self.ask(connection, actions)
+        return None
+
+    def ask(self, connection: Connection, actions: Sequence[Action]) -> None:
+        """Begin some actions of the same kind, which the client's role allows."""
+        connection.busy = True
+        if not self._ask_node(connection, actions):
+            self._nursery.start_soon(self._ask_client, connection, actions)
+
+    def _add_similar(self, connection: Connection, actions: list[Action]) -> None:
+        """Take the next commands too, as long as they are of the same kind."""
+        read = actions[0].read
+        size = 0
+        with suppress(RedisError):  # the next one is no command; `go_on` finds that out, too
+            while len(actions) < TOGETHER and size < TOGETHER_BYTES and (words := connection.next()) is not None:
+                action = self._similar(connection, words, read)
+                if action is None:
+                    connection.give_back(words)
+                    return
+                actions.append(action)
+                size += size_of(words)
+
+    def _similar(self, connection: Connection, words: list[bytes], read: Method | None) -> Action | None:
+        """The action of a command if it is of this kind. A wrong command gets its error when its turn comes."""
+        name = words[0].upper() if words else b""
+        entry = self._actions.get(name)
+        if entry is None:
+            return None
+        try:
+            self._allow(connection, entry.role)
+            entry.check(name, words[1:])
+            action: Action = entry.do(*words[1:])
+        except RedisError:
+            return None
+        return action if action.read is read else None
+
+    def _ask_node(self, connection: Connection, actions: Sequence[Action]) -> bool:
+        """Let this peer's own node do some actions, as one request. Returns False if that is not possible."""
+        steps = actions[0].steps if len(actions) == 1 else [step for action in actions for step in action.steps]
+        request = self._request(connection.client._router, steps, actions[0].read)
+        if request is None:
+            return False
+        method, args, results = request
+
+        def answered(body: Any) -> None:
+            code, *fields = loads(body) if type(body) is bytes else body
+            found = results(*fields) if code == Code.OK else [None] if code == Code.NO_KEY else None
+            if found is not None:
+                self._answer(connection, actions, answers(actions, found))
+            elif code == Code.MAYBE:
+                connection.finish([error_of(Maybe(fields[0]))] * len(actions))
+            elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
+                self._nursery.start_soon(self._ask_client, connection, actions)
+            else:
+                connection.finish([])
+
+        self._asked.append(_Request(method, args, connection.token, answered))
+        return True
+
+    def _request(
+        self, router: Router, steps: Sequence[Step], read: Method | None
+    ) -> tuple[Method, list[Any], Callable[..., list[Any] | None]] | None:
+        """The request to this peer's own node for some steps, and how to get their results from its reply. None if the
+        group does not serve all keys, or if it takes several requests."""
+        first = steps[0].key
+        if self._node is None or len(steps) > MAX_PAGE_ROWS:
+            return None
+        if any(router.owner(step.key) != self._node[0] for step in steps):
+            return None
+        if read is None:
+            if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
+                return None
+            command, results = joined(steps)
+            return Method.WRITE, [0, 0, 0, 0, encode_command(command)], results
+        if len(steps) == 1:
+            return read, [first], _ROWS[read]
+        return (Method.GET_MANY, [[step.key for step in steps]], _rows) if read is Method.GET else None
+
+    def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
+        """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
+        if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
+            self._nursery.start_soon(partial(self._ask_client, connection, actions, large=True))
+        else:
+            connection.finish(replies)
+
+    async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
+        async def job() -> list[Any]:
+            return await Job(connection.client, actions, connection.closed.is_set).replies()
+
+        keys = [step.key for action in actions for step in action.steps]
+        large = large or len(keys) > (1 if actions[0].read else STEPS_TOGETHER)
+        try:
+            replies = await (self._shares[connection.token].run(size_of(keys), job) if large else job())
+        except KvError as error:
+            replies = [error_of(error)] * len(actions)
+        except RedisError as error:
+            replies = [RedisError(*error.args)] * len(actions)  # see `begin`
+            if isinstance(error, TooLarge) and len(actions) > 1:
+                connection.one_by_one, replies = list(actions), []
+        if large:
+            connection.finish(replies)
+        else:
+            self._answer(connection, actions, replies)
+
+    def _call_large(self, connection: Connection, words: Sequence[bytes], *call: Any) -> None:
+        """As `_call`, for a command on many keys. It keeps `words` while it waits for its turn."""
+        self._call(connection, self._shares[connection.token].run, size_of(words), *call)
+
+    def _call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
+        """Begin a command that needs several calls."""
+        connection.busy = True
+        self._nursery.start_soon(self._finish, connection, call, args)
+
+    async def _finish(self, connection: Connection, call: Callable[..., Awaitable[Any]], args: Sequence[Any]) -> None:
+        try:
+            reply = await call(*args)
+        except KvError as error:
+            reply = error_of(error)
+        except RedisError as error:
+            reply = RedisError(*error.args)  # see `begin`
+        connection.finish([reply])
+
+    # --- commands about the connection ---------------------------------------------------------------------------------
+
+    def _other_commands(self, wall_ms: Callable[[], int]) -> dict[bytes, Entry]:
+        anybody, read, write = Role.NOBODY, Role.READ, Role.WRITE
+        return {
+            b"AUTH": Entry(self._auth, 1, 2, anybody),
+            b"HELLO": Entry(self._hello, 0, 7, anybody),
+            b"QUIT": Entry(_quit, 0, 0, anybody),
+            b"PING": Entry(lambda _, *word: word[0] if word else "PONG", 0, 1, read),
+            b"ECHO": Entry(lambda _, word: word, 1, 1, read),
+            b"SELECT": Entry(_select, 1, 1, read),
+            b"TIME": Entry(lambda _: [b"%d" % part for part in divmod(1000 * wall_ms(), 1_000_000)], 0, 0, read),
+            b"CLIENT": Entry(_client, 1, ANY, read),
+            b"COMMAND": Entry(self._command, 0, ANY, read),
+            b"CONFIG": Entry(_config, 1, ANY, read),
+            b"INFO": Entry(self._info, 0, ANY, read),
+            b"SCRIPT": Entry(_script, 1, ANY, read),
+            b"EVAL": Entry(lambda caller, text, *words: self._run(caller, script_of(text), *words), 2, ANY, write),
+            b"EVALSHA": Entry(self._run, 2, ANY, write),
+            b"MULTI": Entry(_multi, 0, 0, read),
+            b"EXEC": Entry(self._exec, 0, 0, read),
+            b"DISCARD": Entry(_discard, 0, 0, read),
+            b"WATCH": Entry(lambda caller, *keys: self._call_large(caller, keys, _watch, caller, keys), 1, ANY, read),
+            b"UNWATCH": Entry(_unwatch, 0, 0, read),
+            TOO_LONG: Entry(_too_long, 0, 0, read),
+        }
+
+    def _auth(self, connection: Connection, *words: bytes) -> str:
+        """AUTH [any name] token."""
+        if self._access is None:
+            return "OK"
+        try:
+            token = Token.parse(words[-1].decode("ascii"))
+        except ValueError:
+            found = None
+        else:
+            found = self._access.find(token_id(token.verifier))
+        if found is None or not hmac.compare_digest(found[0], token.verifier):
+            raise RedisError("WRONGPASS the password is not a token of this cluster")
+        proved, most = token_id(token.verifier), self._limits.clients_of_token_max
+        if proved != connection.token and sum(other.token == proved for other in self._open.values()) >= most:
+            self.troubles(f"a Redis client was refused: {most} others have the same token", "token")
+            raise RedisError("ERR max number of clients reached")
+        self._welcome(connection, token)
+        return "OK"
+
+    def _welcome(self, connection: Connection, user: Token | None) -> None:
+        token = connection.token = b"" if user is None else token_id(user.verifier)
+        if token not in self._shares:
+            self._shares[token] = _Share(
+                partial(self.unread.room, token), max(1, self._limits.held_bytes_max // COMMAND_BYTES)
+            )
+            clients = self._clients_of(user)
+            clients[0]._router.learn_from(self._router)
+            for others in self._clients.values():  # the controllers may be down
+                clients[0]._router.learn_from(others[0]._router)
+            self._clients[token] = clients
+        connection.client = self._clients[token][connection.number % CLIENTS]
+        connection.reader.limit_bytes = min(COMMAND_BYTES, self._limits.frame_bytes_max)
+        self._strangers.pop(connection, None)
+        connection.known.set()
+
+    def _hello(self, connection: Connection, *words: bytes) -> dict[bytes, Any]:
+        """HELLO [protocol] [AUTH name token] [SETNAME name]."""
+        protocol = connection.protocol
+        if words and (protocol := integer(words[0])) not in (2, 3):
+            raise RedisError("NOPROTO unsupported protocol version")
+        rest = list(words[1:])
+        while rest:
+            if rest[0].upper() == b"AUTH" and len(rest) >= 3:
+                self._auth(connection, *rest[1:3])
+                del rest[:3]
+            elif rest[0].upper() == b"SETNAME" and len(rest) >= 2:
+                _name(connection, rest[1])
+                del rest[:2]
+            else:
+                raise RedisError(SYNTAX)
+        self._allow(connection, Role.READ)
+        connection.protocol = protocol
+        about: dict[bytes, Any] = {
+            b"server": b"redis",
+            b"version": VERSION,
+            b"proto": protocol,
+            b"id": connection.number,
+        }
+        return {**about, b"mode": b"standalone", b"role": b"master", b"modules": []}
+
+    def _command(self, connection: Connection, *words: bytes) -> Any:
+        if words[:1] and words[0].upper() == b"COUNT":
+            return len(self._actions) + len(self._calls.table) + len(self._others)
+        return {} if words else []
+
+    def _info(self, connection: Connection, *sections: bytes) -> bytes:
+        """INFO: what clients look for."""
+        return (
+            b"# Server\r\nredis_version:%b\r\nredis_mode:standalone\r\nos:Linux\r\narch_bits:64\r\nprocess_id:%d\r\n"
+            b"# Clients\r\nconnected_clients:%d\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:0\r\n"
+        ) % (VERSION, os.getpid(), len(self._open))
+
+    # --- scripts and transactions --------------------------------------------------------------------------------------
+
+    def _run(self, connection: Connection, digest: bytes, count: bytes, *words: bytes) -> Any:
+        """EVALSHA sha1 number-of-keys key ... argument ..."""
+        script = SCRIPTS.get(digest.lower())
+        if script is None:
+            raise RedisError("NOSCRIPT No matching script. Please use EVAL.")
+        if integer(count) != 1:
+            raise RedisError("ERR this script has one key")
+        script.check(b"EVALSHA", words)
+        if script is EXTEND and connection.queued is None:
+            return self._call(connection, self._calls.extend, connection.client, *words)
+        return self._act(connection, script.do(*words))
+
+    def _exec(self, connection: Connection) -> Any:
+        queued, watched, broken = connection.queued, connection.watched, connection.broken
+        if queued is None:
+            raise RedisError("ERR EXEC without MULTI")
+        unguarded = connection.failed_watches
+        _discard(connection)
+        if unguarded:
+            raise RedisError("EXECABORT Transaction discarded because a WATCH on this connection has failed.")
+        if broken:
+            raise RedisError("EXECABORT Transaction discarded because of previous errors.")
+        checks = tuple(Check(key, version) for key, version in watched.items())
+        command = Transact(checks, tuple(step for action in queued for step in action.steps))
+        if not (checks or command.steps):
+            return []
+        if len(checks) + len(command.steps) > MAX_STEPS:
+            raise RedisError(TOO_MANY_STEPS)
+        with suppress(RedisError):
+            self._allow(connection, Role.WRITE)
+            return self._call(connection, _execute, connection.client, queued, command)
+        # A transaction is an entry of the log, also if it only reads. A reader must not cause one.
+        if any(action.read is None or action.needs_ttl for action in queued):
+            raise RedisError(
+                "NOPERM in MULTI, the role read can neither write nor ask when a key expires. Ask without MULTI"
+            )
+        keys = [*watched, *(step.key for step in command.steps)]
+        return self._call_large(connection, keys, _execute_reads, connection.client, queued, keys, [*watched.values()])
+
+
+def _allow_files(wanted: int) -> int:
+    """Let this process open more files, as far as the system allows. Returns how many of them connections may take."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    files = max(soft, min(wanted + SPARE_FILES, hard if hard > 0 else wanted + SPARE_FILES))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
+    return min(wanted, max(files - SPARE_FILES, files // 4))
+
+
+_WITHIN_MULTI = (b"EXEC", b"DISCARD", b"EVAL", b"EVALSHA", b"QUIT")
+
+
+async def _execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
+    holds, *results = await client._write(command)
+    return answers(queued, results) if holds else ABORTED
+
+
+async def _execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
+    """The first keys are watched, and must have these versions. The others are those of the steps."""
+    rows = await read_at_once(client, keys)
+    holds = [row[1] if row else 0 for row in rows[: len(versions)]] == versions
+    return answers(queued, rows[len(versions) :]) if holds else ABORTED
+
+
+async def _watch(connection: Connection, keys: Sequence[bytes]) -> str:
+    if len(connection.watched) + len(keys) > MAX_STEPS:
+        raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
+    connection.watched = {**await watched(connection.client, keys), **connection.watched}
+    connection.failed_watches -= 1
+    return "OK"
+
+
+def _unwatch(connection: Connection) -> str:
+    connection.watched, connection.failed_watches = {}, 0
+    return "OK"
+
+
+def _multi(connection: Connection) -> str:
+    connection.queued, connection.queued_bytes, connection.broken = [], 0, False
+    return "OK"
+
+
+def _discard(connection: Connection) -> str:
+    if connection.queued is None:
+        raise RedisError("ERR DISCARD without MULTI")
+    connection.queued, connection.queued_bytes = None, 0
+    return _unwatch(connection)
+
+
+def _too_long(connection: Connection) -> str:
+    if connection.reader.was_dropped:
+        raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
+    most = connection.reader.limit_bytes / (1 << 20)
+    raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
+
+
+def _quit(connection: Connection) -> str:
+    connection.ends = True
+    return "OK"
+
+
+def _select(_: Connection, number: bytes) -> str:
+    if integer(number) != 0:
+        raise RedisError("ERR DB index is out of range: there is only database 0")
+    return "OK"
+
+
+def _name(connection: Connection, name: bytes) -> None:
+    if len(name) > NAME_BYTES:
+        raise RedisError(f"ERR a name has at most {NAME_BYTES} bytes")
+    connection.name = name
+
+
+def _client(connection: Connection, what: bytes, *words: bytes) -> Any:
+    match what.upper(), words:
+        case b"ID", ():
+            return connection.number
+        case b"GETNAME", ():
+            return connection.name or None
+        case b"SETNAME", (name,):
+            _name(connection, name)
+        case b"SETINFO" | b"NO-EVICT" | b"NO-TOUCH", _:
+            pass
+        case _:
+            raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")
+    return "OK"
+
+
+def _config(_: Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
+    """CONFIG GET: what redis-benchmark asks for."""
+    if what.upper() != b"GET":
+        raise RedisError("ERR the settings of a peer are in its settings file")
+    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"1"}
+    return {name: value for name, value in known.items() if name in map(bytes.lower, names)}
+
+
+def _script(_: Connection, what: bytes, *words: bytes) -> Any:
+    match what.upper(), words:
+        case b"LOAD", (text,):
+            return script_of(text)
+        case b"EXISTS", _:
+            return [int(word.lower() in SCRIPTS) for word in words]
+        case b"FLUSH", _:
+            return "OK"
+    raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")

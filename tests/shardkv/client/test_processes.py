@@ -1,0 +1,56 @@
+"""What a fork does to a client on Trio."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+
+import trio
+
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.net.base import Request
+from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
+
+FORKED = """
+import os, sys
+from random import Random
+import trio
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.client.api import Client, make_group_client
+
+async def main():
+    async with TcpRpcClient() as rpc:
+        kv = make_group_client(rpc, [sys.argv[1]], rng=Random(1), gid=int(sys.argv[2]))
+        await kv.put("k", b"before")
+        child = os.fork()
+        if child:
+            assert os.waitpid(child, 0)[1] == 0
+        await kv.put("k", b"parent" if child else b"child")
+        if not child:
+            os._exit(0)  # the end of a Trio loop would disturb the other one
+
+trio.run(main)
+"""
+
+
+async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_its_own() -> None:
+    """They shared both: a put of the child had the number of one of the parent, and was answered with what became of that."""
+    with trio.fail_after(LIMIT_S):
+        async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
+            world = TcpWorld(nursery, stack)
+            puts: dict[bytes, tuple[int, object]] = {}  # by command, because a put is sent again if its reply is late
+
+            def answer(request: Request) -> list[int]:
+                if request.method == Method.TICK:
+                    return [Code.OK, 0]
+                session, *_, command = request.args
+                puts.setdefault(command, (session, getattr(request, "_client")))  # noqa: B009  # only TCP has it
+                return [Code.OK, 1, 0]
+
+            await world.start(0, Requests(answer))
+            await trio.run_process([sys.executable, "-c", FORKED, world.address(0), str(GID)], stderr=subprocess.STDOUT)
+            nursery.cancel_scope.cancel()
+    sessions, connections = zip(*puts.values(), strict=True)
+    for first, child, parent in (sessions, connections):
+        assert child != first == parent

@@ -1,0 +1,97 @@
+"""A kvsrv's queue: nothing is answered before its commit, and what waits is bounded in number and in bytes."""
+
+from __future__ import annotations
+
+import trio
+
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.kvsrv import QUEUE_BYTES_MAX, QUEUE_MAX, KvServer
+from shardkv.protocol import MAX_VALUE_BYTES, Put, SetStep, Transact, encode_command
+from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.sim.disk import DiskConditions, SimWriter
+from shardkv.tools.sim.world import SimWorld, simulate
+
+
+def served(world: SimWorld) -> tuple[KvServer, SimWriter]:
+    machine = KvMachine()
+    engine = MemoryEngine(MemoryDisk(("meta", *machine.tables)))
+    conditions = DiskConditions(commit_s=(1.0, 1.0))
+    writer = SimWriter(engine, world.net.later, world.rng("disk"), lambda error: None, conditions)
+    return KvServer(machine, writer, lambda: world._wall_ms("")), writer
+
+
+def put(number: int, size: int) -> Operation:
+    return Operation(0, 0, 0, 0, encode_command(Put(b"%d" % number, bytes(size), None)))
+
+
+def test_large_values_that_wait_are_refused_above_a_bound_and_all_others_are_committed() -> None:
+    async def body(world: SimWorld) -> None:
+        server, writer = served(world)
+        outcomes: list[OperationOutcome] = []
+        count = 3 * QUEUE_BYTES_MAX // MAX_VALUE_BYTES
+        for number in range(count):
+            server.submit(put(number, MAX_VALUE_BYTES), outcomes.append)
+        refused = [outcome for outcome in outcomes if isinstance(outcome, NotTaken)]
+        assert len(refused) == len(outcomes), "nothing is answered as applied before its commit"
+        held = count - len(refused)
+        assert QUEUE_BYTES_MAX <= held * MAX_VALUE_BYTES <= QUEUE_BYTES_MAX + 2 * MAX_VALUE_BYTES
+        await writer.drain()
+        applied = [outcome for outcome in outcomes if isinstance(outcome, Applied)]
+        assert len(applied) == held and writer.commits > 5, "no commit is a giant"
+        server.submit(put(1, 10), outcomes.append)
+        await writer.drain()
+        assert isinstance(outcomes[-1], Applied), "the bound is on what waits now"
+
+    simulate(body)
+
+
+def test_more_small_operations_than_may_wait_are_refused() -> None:
+    async def body(world: SimWorld) -> None:
+        server, writer = served(world)
+        outcomes: list[OperationOutcome] = []
+        for number in range(QUEUE_MAX + 10):
+            server.submit(put(number, 1), outcomes.append)
+        assert 0 < len(outcomes) <= 10 and {type(outcome) for outcome in outcomes} == {NotTaken}
+        server.close()
+        assert len(outcomes) > QUEUE_MAX
+        await writer.drain()
+
+    simulate(body)
+
+
+def test_time_goes_on_if_the_clock_was_set_back_while_the_server_was_down() -> None:
+    """Keys would otherwise live until the clock has caught up."""
+
+    async def body(world: SimWorld) -> None:
+        server, writer = served(world)
+        outcomes: list[OperationOutcome] = []
+        brief = Transact((), (SetStep(b"k", b"v", ttl_ms=5000),))
+        server.submit(plain(encode_command(brief)), outcomes.append)
+        await writer.drain()
+        again = KvServer(server.machine, writer, lambda: world._wall_ms("") - 3_600_000)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(again.follow_alarms)
+            await trio.sleep(8)
+            assert not list(again.view.scan("rows"))
+            nursery.cancel_scope.cancel()
+
+    simulate(body)
+
+
+def test_a_correction_before_a_crash_is_no_downtime() -> None:
+    async def body(world: SimWorld) -> None:
+        server, writer = served(world)
+        server.submit(plain(encode_command(Transact((), (SetStep(b"k", b"v", ttl_ms=60_000),)))), lambda _: None)
+        began_ms = server.time_ms()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.follow_alarms)
+            await trio.sleep(0.5)
+            world.wall_offsets_s[""] = 3600
+            await trio.sleep(1.5)
+            nursery.cancel_scope.cancel()
+        await trio.sleep(10)
+        again = KvServer(server.machine, writer, lambda: world._wall_ms(""))
+        assert 12_000 <= again.time_ms() - began_ms <= 12_200
+
+    simulate(body)
