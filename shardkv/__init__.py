@@ -70,6 +70,8 @@ def __getattr__(name: str) -> Any:
 
     if name == "Clerk":  # of the first release, see `shardkv.tools.legacy`
         name = "Client"
+    if name in ("client", "client_watch", "lock"):  # the API page names classes by these modules
+        return import_module(f"shardkv.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
     return getattr(import_module(f"shardkv.{_HOMES[name]}"), name)
