@@ -27,6 +27,9 @@ class VirtualClock(trio.abc.Clock, trio.abc.Instrument):
     0.
     """
 
+    is_virtual = True
+    """Tells a lock that the machine's clocks mean nothing here."""
+
     def __init__(self) -> None:
         self.now = 0.0
         self._events: list[tuple[float, int, Callable[[], None]]] = []

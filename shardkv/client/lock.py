@@ -33,7 +33,6 @@ from shardkv.arguments import key_bytes, ttl_ms
 from shardkv.client.watch import SILENT_S, Watch
 from shardkv.errors import KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.protocol import Check
-from shardkv.raftlog.net.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client
@@ -170,7 +169,7 @@ class _Moment(NamedTuple):
 
 def _now() -> _Moment:
     clock = trio.lowlevel.current_clock()
-    return _Moment(clock, clock.current_time(), None if isinstance(clock, VirtualClock) else _machine_s())
+    return _Moment(clock, clock.current_time(), None if getattr(clock, "is_virtual", False) else _machine_s())
 
 
 def _call_in(loop: trio.lowlevel.TrioToken, call: Callable[[], None]) -> None:
