@@ -46,7 +46,6 @@ Anywhere:
 
 from __future__ import annotations
 
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.tools.chaos.load import LoadClient, Workload
 from shardkv.tools.chaos.run import ChaosOutcome, ChaosPlan, run_chaos
@@ -56,18 +55,19 @@ from shardkv.tools.checker.linearizability import HistoryBroken, VersionedModel,
 from shardkv.tools.checker.models import CounterModel, LockModel, QueueModel, RegisterModel, SetModel
 from shardkv.tools.checker.search import Model
 from shardkv.tools.checker.transactions import AppendModel
-from shardkv.tools.cluster import ProcessCluster
-from shardkv.tools.determinism import check_machine
-from shardkv.tools.machine_cluster import ProcessGroup
+from shardkv.tools.cluster.local import ProcessCluster
+from shardkv.tools.machines.determinism import check_machine
+from shardkv.tools.machines.machine_cluster import ProcessGroup
+from shardkv.tools.machines.simple_machine import SimpleMachine
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.client import GroupClient
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.faults import inject_faults
 from shardkv.tools.sim.group import SimGroup, start_group
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import Simulation, SimWorld
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
-from shardkv.tools.simple_machine import SimpleMachine
 
 __all__ = [
     "AppendModel",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.compiled import libraries
-from shardkv.tools.settings import share_token
+from shardkv.tools.cluster.settings import share_token
 from tests.tidy_rules import LINKED
 
 share_token()

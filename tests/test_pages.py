@@ -19,8 +19,8 @@ from click.testing import CliRunner
 
 import shardkv
 from shardkv.tools.cli.main import cli
-from shardkv.tools.processes import free_ports
-from shardkv.tools.settings import need_manifest
+from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.settings import need_manifest
 from tests.test_readme import ROOT, SAVED, Shell, commands
 
 PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("*.md"))}
@@ -30,9 +30,9 @@ CODE = re.compile(r"  # (?:fails|exit code (\d))")
 
 ELSEWHERE = {
     "simulated-network.md": "tests/tools/simnet/test_page.py",
-    "testing-your-own.md": "tests/tools/test_pytest_plugin.py",
+    "testing-your-own.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
-    "redis.md": "tests/tools/test_redis_programs.py",
+    "redis.md": "tests/tools/cluster/test_redis_programs.py",
 }
 """Pages whose commands another test runs."""
 

@@ -67,7 +67,7 @@ IMPURE_STDLIB = frozenset(
 # modules with other tools, which obey the same.
 STAND_ALONE = (
     *("shardkv.tools.simnet", "shardkv.tools.cuts"),
-    *("shardkv.tools.powercut.disk", "shardkv.raftlog.net.virtual_time"),
+    *("shardkv.tools.powercut.disk", "shardkv.tools.simnet.virtual_time"),
 )
 STAND_ALONE_NEEDS = frozenset({"trio", "outcome", "sniffio"})
 

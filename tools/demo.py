@@ -35,12 +35,12 @@ import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import leaves
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.tools.cluster import Layout, LocalCluster
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.cluster.settings import share_token
 from shardkv.tools.inspect.reader import findings, peer_info
 from shardkv.tools.inspect.timeline import Event, configurations, events, read_traces
 from shardkv.tools.inspect.timeline_page import page
-from shardkv.tools.peer_calls import controller_client, network, peer_statuses
-from shardkv.tools.settings import share_token
 
 KEYS = 60
 QUERY_LIMIT_S = 2.0

@@ -38,7 +38,7 @@ import trio
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Deframer, FrameError, decode_welcome
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
-from shardkv.tools.cluster import Layout, LocalCluster
+from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cuts import Link
 from shardkv.tools.legacy.names import with_old_members
 

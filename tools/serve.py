@@ -40,8 +40,8 @@ from typing import TYPE_CHECKING, Any
 from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.raftlog.net.address import address_text, is_loopback
-from shardkv.tools.settings import PeerSettings, read_settings
-from shardkv.tools.toml_file import SettingsError
+from shardkv.tools.cluster.settings import PeerSettings, read_settings
+from shardkv.tools.cluster.toml_file import SettingsError
 
 if TYPE_CHECKING:
     import trio
@@ -320,7 +320,7 @@ _OPTIONS = ("--json", "--new", "--failpoints", "--pid-fd")
 def _hold(descriptor: int) -> None:
     """Write this process's id into the locked pid file that it inherited. The launcher does this too, but may be
     killed before."""
-    from shardkv.tools.processes import write_pid
+    from shardkv.tools.cluster.processes import write_pid
 
     os.set_inheritable(descriptor, False)
     write_pid(descriptor, os.getpid())

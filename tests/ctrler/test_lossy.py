@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import ControllerClient
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
 NEAR = NetConditions(delay_s=(0.0001, 0.0003))

@@ -16,9 +16,9 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused
 from shardkv.protocol import Code
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.sim import NetConditions, SimRequest
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import NetConditions, SimRequest
 from shardkv.tools.sim.world import SimWorld, simulate
 
 

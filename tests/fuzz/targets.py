@@ -68,9 +68,9 @@ from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.checker.history import BadHistory, Op, read_history, to_line
 from shardkv.tools.checker.jepsen import read_jepsen
 from shardkv.tools.checker.models import RegisterModel
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
+from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.inspect import export
-from shardkv.tools.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
-from shardkv.tools.toml_file import SettingsError
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
 AT = AppliedAt(LogId(1, 1), 1000)

@@ -20,7 +20,7 @@ from time import perf_counter
 import trio
 
 import shardkv
-from shardkv.tools.cluster import Layout, LocalCluster
+from shardkv.tools.cluster.local import Layout, LocalCluster
 
 ROUNDS = 5
 SECONDS = 2.0

@@ -28,8 +28,8 @@ from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.tools.cluster import Layout, LocalCluster
-from shardkv.tools.settings import certificate_files, new_token, write_manifest
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.settings import certificate_files, new_token, write_manifest
 
 LAYOUT = Layout(ctrl_peers=1, groups=1)
 ROUNDS = 10

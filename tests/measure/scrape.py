@@ -18,8 +18,8 @@ from time import thread_time
 import trio
 
 from shardkv.peer.host import run_peer
-from shardkv.tools.cluster import Layout, ProcessCluster
-from shardkv.tools.processes import free_ports
+from shardkv.tools.cluster.local import Layout, ProcessCluster
+from shardkv.tools.cluster.processes import free_ports
 
 PEER = "server-1-0"
 SCRAPES = 100

@@ -405,7 +405,7 @@ CONTROLLERS = (
         "calls-for-another-group-taken",
         "issue 13: two groups serve one shard",
         "a server takes what is meant for another group, which had its address or is listed with it by mistake",
-        (Edit("shardkv.raftlog.net.sim", "        if self.gid != server.gid:\n", "        if False:\n"),),
+        (Edit("shardkv.tools.sim.network", "        if self.gid != server.gid:\n", "        if False:\n"),),
     ),
     Mutant(
         "installed-again",

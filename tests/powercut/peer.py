@@ -82,13 +82,13 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.storage import read_applied, read_base, read_boot, read_entries, read_hard
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.store.engine import StoreError
+from shardkv.tools.cluster.peer_calls import network, peer_status, peer_statuses
+from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.state import overlaid
 from shardkv.tools.inspect.verify import verify_peer
-from shardkv.tools.peer_calls import network, peer_status, peer_statuses
 from shardkv.tools.powercut.disk import BEGIN, Mark, Step, Talk
 from shardkv.tools.powercut.recording import BadTrace, strace_command
-from shardkv.tools.processes import free_ports
 from tests.powercut.peer_load import CLUSTER, GID, SHARDS, Plan, die_with_parent, spec_of, value_of
 
 

@@ -21,12 +21,12 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.net.sim import SimRequest
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.reads import SLICE, SLICE_S
 from shardkv.raftlog.storage import read_slot
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup, SimPeer, server_name
+from shardkv.tools.sim.network import SimRequest
 from shardkv.tools.sim.world import SimWorld, simulate
 
 CHECKOUT = Path(__file__).resolve().parents[2]

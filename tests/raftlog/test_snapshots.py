@@ -18,13 +18,13 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.machine import NotLeader, Operation
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.group import SimGroup, server_name
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.raftlog.script_runner import Script
 

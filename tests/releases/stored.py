@@ -13,9 +13,9 @@ from shardkv.machine.shards import State, scope_of
 from shardkv.machine.versioned import decode_row, rows_from
 from shardkv.store.records import prefix_stop
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.settings import need_manifest
 from shardkv.tools.inspect.directory import open_peer
-from shardkv.tools.processes import free_ports
-from shardkv.tools.settings import need_manifest
 
 HERE = Path(__file__).parent
 FIRST = "b7a370e"

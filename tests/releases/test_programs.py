@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.processes import ROOT, child_environment, is_locked
+from shardkv.tools.cluster.processes import ROOT, child_environment, is_locked
 
 FIRST, SECOND = "b7a370e", "68f5d17"
 PYTEST = "-m pytest -q -p no:cacheprovider -p no:hypothesispytest --basetemp data"

@@ -10,9 +10,10 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.store.failpoints import FAILPOINTS
+from shardkv.tools.cli import legacy as commands
 from shardkv.tools.cli.main import cli
-from shardkv.tools.legacy import commands, names
-from shardkv.tools.processes import ROOT
+from shardkv.tools.cluster.processes import ROOT
+from shardkv.tools.legacy import names
 from tests.mutants.catalogue import MUTANTS
 from tests.releases.test_programs import python
 

@@ -15,10 +15,10 @@ from shardkv.raftlog.machine import Applied, AppliedAt, NotLeader, NotTaken, Unk
 from shardkv.raftlog.types import LogId
 from shardkv.testing import ProcessCluster, SimCluster, SimpleMachine, Simulation
 from shardkv.tools.chaos.faults import chosen_faults
-from shardkv.tools.cluster import LocalCluster
+from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.processes import ROOT
 from shardkv.tools.legacy import chaos, imports, names, sim
 from shardkv.tools.legacy.machine import adapted
-from shardkv.tools.processes import ROOT
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
 from tests.releases.test_programs import python, write
 from tests.surface.first_release import OFFERED

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.tools.cluster import LocalCluster
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.inspect.export import restore_peer
 from tests.releases.stored import FIRST, RELEASES, call, expected, unpack
 

@@ -14,9 +14,9 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.net.sim import RELIABLE, UNRELIABLE
 from shardkv.raftlog.node import NodeLimits
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
 from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.lab import Lab, LabClient, ends_within, require
 from tests.scenarios.raft_lab import PLAIN_LIMITS, SNAPSHOT_LIMITS, log_bytes_of

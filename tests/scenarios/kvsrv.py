@@ -13,9 +13,9 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 import trio
 
 from shardkv.client.api import make_group_client
-from shardkv.raftlog.net.sim import RELIABLE, UNRELIABLE, SimNetwork
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.sim.cluster import SimKvServer
+from shardkv.tools.sim.network import RELIABLE, UNRELIABLE, SimNetwork
 from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.lab import Lab, LabClient, require
 

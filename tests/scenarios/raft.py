@@ -10,7 +10,7 @@ from functools import partial
 
 import trio
 
-from shardkv.raftlog.net.sim import LONG_REORDERING
+from shardkv.tools.sim.network import LONG_REORDERING
 from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.lab import require
 from tests.scenarios.raft_lab import MAX_LOG_BYTES, RaftLab

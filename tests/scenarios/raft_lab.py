@@ -14,12 +14,12 @@ import trio
 
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
-from shardkv.raftlog.net.sim import LONG_DELAYS, UNRELIABLE, NetConditions
 from shardkv.raftlog.node import Node, NodeLimits
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u64
 from shardkv.tools.sim.group import SimGroup, server_name
+from shardkv.tools.sim.network import LONG_DELAYS, UNRELIABLE, NetConditions
 from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.lab import Lab, require
 

@@ -15,10 +15,10 @@ import trio
 from shardkv.client.api import Client
 from shardkv.config import NSHARDS, ShardConfig, shard_of
 from shardkv.ctrler.controller import Controller
-from shardkv.raftlog.net.sim import RELIABLE, UNRELIABLE
 from shardkv.raftlog.node import NodeLimits
 from shardkv.tools.sim.cluster import SimCluster, SimKvServer
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
 from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.lab import Lab, LabClient, ends_within, require
 from tests.scenarios.raft_lab import log_bytes_of

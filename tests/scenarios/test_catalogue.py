@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.raftlog.net.sim import NetConditions, SimHost, SimNetwork
+from shardkv.tools.sim.network import NetConditions, SimHost, SimNetwork
 from tests.scenarios.catalogue import FAULT_FREE, entries, play
 
 QUICK = [

@@ -40,6 +40,9 @@ NAMED = {
 }
 """Classes of which the pages name only these members."""
 
+MOVED = {f"shardkv.raftlog.net.sim.{name}": f"shardkv.tools.sim.network.{name}" for name in ("SimHost", "SimNetwork")}
+"""Where these are today. Programs get their objects from a `SimWorld`; no page says how to import them."""
+
 PROTOCOLS = {f"__{name}__" for name in "enter exit aenter aexit iter aiter next anext call bool len getitem".split()}  # noqa: SIM905
 
 
@@ -56,7 +59,8 @@ def python_lines() -> Iterator[str]:
             continue  # its lines are missed then
         yield from lines_of(name, value, can_be_called)
     for name, members in NAMED.items():
-        yield from _member_lines(name, pkgutil.resolve_name(name), lambda key: key in members.split())  # noqa: B023
+        found = pkgutil.resolve_name(MOVED.get(name, name))
+        yield from _member_lines(name, found, lambda key: key in members.split())  # noqa: B023
 
 
 def _in_all() -> Iterator[str]:

@@ -25,9 +25,9 @@ import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 import shardkv
-from shardkv.tools.processes import free_ports
-from shardkv.tools.settings import read_manifest, read_settings
-from shardkv.tools.toml_file import SettingsError, TomlTable, toml_text
+from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.settings import read_manifest, read_settings
+from shardkv.tools.cluster.toml_file import SettingsError, TomlTable, toml_text
 from tests.surface.lines import line_of
 from tests.surface.names import ROOT, commands
 from tests.surface.runner import Process, Runner

@@ -29,7 +29,7 @@ from tools import mine
 
 import shardkv
 from shardkv.store.engine import Engine
-from shardkv.tools.cluster import Layout
+from shardkv.tools.cluster.local import Layout
 
 def test_both_are_there():
     assert (mine.NAME, store.NAME) == ("my tools", "my store")

@@ -39,14 +39,14 @@ from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Report, Reporting, Tell, figure, over_rounds, quantile
-from shardkv.tools.cluster import ClusterError, Layout, LocalCluster
+from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
+from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.cluster.settings import share_token
 from shardkv.tools.cuts import between
 from shardkv.tools.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread
 from shardkv.tools.page import Bars, Chart, Grid
-from shardkv.tools.peer_calls import controller_client, network, peer_statuses
-from shardkv.tools.processes import ProcessError
 from shardkv.tools.proxy import UNRELIABLE, behind_proxy
-from shardkv.tools.settings import share_token
 
 STORES = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))
 DOWN = ("nobody", "follower", "leader", "rolling")

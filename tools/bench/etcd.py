@@ -33,7 +33,7 @@ from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.system import LOAD, Sample
 from shardkv.tools.bench.workload import OPERATIONS, Workload, draws, key_of, value_of
-from shardkv.tools.processes import free_ports
+from shardkv.tools.cluster.processes import free_ports
 
 MARK = "shardkv-bench "
 """What the line of the results begins with."""

@@ -28,7 +28,7 @@ import trio
 from shardkv.tools.bench.report import Report, Reporting, Tell, figure, median, over_rounds, spread_text
 from shardkv.tools.bench.system import Sample, System, our_system
 from shardkv.tools.bench.workload import Plan, Point
-from shardkv.tools.cluster import Layout
+from shardkv.tools.cluster.local import Layout
 from shardkv.tools.page import Bars, Chart, Grid
 
 REPLICAS = 3

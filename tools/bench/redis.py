@@ -23,7 +23,7 @@ from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import Histogram, cpu_between, usages
 from shardkv.tools.bench.system import LOAD, Sample
 from shardkv.tools.bench.workload import Workload
-from shardkv.tools.processes import free_ports
+from shardkv.tools.cluster.processes import free_ports
 
 PROGRAMS = {"redis-server": "redis-server", "redis-benchmark": "redis-tools"}
 """The programs, and the Debian packages that have them."""

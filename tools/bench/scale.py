@@ -29,7 +29,7 @@ from shardkv.tools.bench.report import Report, Reporting, Tell, cpu_between, fig
 from shardkv.tools.bench.system import BARRIERS, OurSystem, our_system
 from shardkv.tools.bench.workload import BASE, Point, Workload
 from shardkv.tools.bench.workload import Plan as KvPlan
-from shardkv.tools.cluster import Layout
+from shardkv.tools.cluster.local import Layout
 from shardkv.tools.page import Bars, Chart, Grid, Lines
 
 PARTS = ("groups", "idle", "growth")

@@ -16,7 +16,7 @@ import trio
 from shardkv.errors import leaves
 from shardkv.tools.chaos.places import Place, SmallDisk
 from shardkv.tools.chaos.system import Member, Process, System, call
-from shardkv.tools.processes import ProcessError
+from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.proxy import Proxy
 
 CLIENT = "client"

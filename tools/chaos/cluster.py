@@ -16,16 +16,16 @@ import trio
 from shardkv.errors import Refused
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.rollback import FORKED
-from shardkv.tools import peer_calls
 from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
 from shardkv.tools.chaos.system import Member, System
-from shardkv.tools.cluster import Layout, LocalCluster
+from shardkv.tools.cluster import peer_calls
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.processes import child_environment
+from shardkv.tools.cluster.settings import Manifest, share_token, split_name
 from shardkv.tools.inspect import reader
 from shardkv.tools.inspect.timeline import read_trace
-from shardkv.tools.processes import child_environment
 from shardkv.tools.proxy import Proxy, behind_proxy
-from shardkv.tools.settings import Manifest, share_token, split_name
 
 STARTED_S = 30.0
 BEHIND = 500

@@ -31,16 +31,16 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
 from shardkv.peer.admin import WAS_OLD
 from shardkv.raftlog.sessions import SESSIONS_MAX
-from shardkv.tools import peer_calls
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.clocked_peer import SEEN_S
 from shardkv.tools.chaos.cluster import STORAGE, disarm, is_first, own, set_clock
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
+from shardkv.tools.cluster import peer_calls
+from shardkv.tools.cluster.peer_calls import controller_client
+from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cuts import CUTS, Cut, Hosts, Link, between, describe
 from shardkv.tools.inspect import reader
 from shardkv.tools.legacy import names as old_names
-from shardkv.tools.peer_calls import controller_client
-from shardkv.tools.processes import ProcessError
 from shardkv.tools.proxy import CUT, PERFECT, Conditions
 
 

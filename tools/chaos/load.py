@@ -30,7 +30,7 @@ from shardkv.tools.chaos.system import System
 from shardkv.tools.checker.history import NOT_TOLD, History, Op, to_line
 from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.search import Model, Verdict
-from shardkv.tools.machine_cluster import CommandClient
+from shardkv.tools.machines.machine_cluster import CommandClient
 from shardkv.tools.watchers_and_holders import PREFIX, Holders, RecipeBroken, Watcher, flood, replace_item
 
 BLOCKED_S = 0.5

@@ -21,7 +21,7 @@ from random import Random
 
 import trio
 
-from shardkv.tools.processes import ROOT
+from shardkv.tools.cluster.processes import ROOT
 
 SMALL_BYTES = 320 << 20
 """The size of a small disk. A peer never needs that much in a run, also with its reserves."""

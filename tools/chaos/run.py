@@ -31,8 +31,8 @@ from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, Band, Nemesis, 
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import System, call
-from shardkv.tools.cluster import Layout
-from shardkv.tools.processes import ProcessError
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.processes import ProcessError
 
 PASSED, VIOLATION, NO_CONVERGENCE = "passed", "violation", "no convergence"
 FIRST_WRITES_S = 1.0

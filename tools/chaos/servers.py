@@ -20,7 +20,7 @@ from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import Member, ServerProcess, System, call
-from shardkv.tools.processes import ProcessError, connection_owner, free_ports, session_pids
+from shardkv.tools.cluster.processes import ProcessError, connection_owner, free_ports, session_pids
 from shardkv.tools.proxy import Proxy, open_proxy
 
 READY_S = 60.0

@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeVar
 import trio
 
 from shardkv.tools.checker.search import Model
-from shardkv.tools.processes import POLL_S, ProcessError, is_listening, last_line
+from shardkv.tools.cluster.processes import POLL_S, ProcessError, is_listening, last_line
 
 T = TypeVar("T")
 

@@ -139,7 +139,7 @@ def _plan(
     from secrets import randbelow
 
     from shardkv.tools.chaos.run import ChaosPlan
-    from shardkv.tools.cluster import Layout
+    from shardkv.tools.cluster.local import Layout
 
     peers, groups, replicas = sizes
     return ChaosPlan(

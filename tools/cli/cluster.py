@@ -27,7 +27,7 @@ from shardkv.tools.cli.common import (
     tell,
     told_to_end,
 )
-from shardkv.tools.legacy.commands import RenamedOption
+from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.legacy.names import with_old_keys
 
 WARN_DAYS = 30
@@ -35,7 +35,7 @@ WARN_DAYS = 30
 
 
 def _cluster(folder: Path) -> Any:
-    from shardkv.tools.cluster import LocalCluster
+    from shardkv.tools.cluster.local import LocalCluster
 
     return LocalCluster(folder, tell)
 
@@ -105,7 +105,7 @@ def up(
               shardkv up --from notes --detach
     --json: started [name], running [name], troubles {name: text}.
     """
-    from shardkv.tools.cluster import Layout
+    from shardkv.tools.cluster.local import Layout
 
     with one_line_errors():
         _check_layout(folder)
@@ -143,8 +143,8 @@ def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextM
     """The keys of `source`, for the cluster in `folder`. `shards` counts only if there is none yet."""
     if source is None:
         return nullcontext()
-    from shardkv.tools.folder_source import open_source
-    from shardkv.tools.settings import read_manifest
+    from shardkv.tools.cluster.folder_source import open_source
+    from shardkv.tools.cluster.settings import read_manifest
 
     manifest = read_manifest(folder)
     return open_source(source, shards if manifest is None else manifest.shards)
@@ -169,7 +169,7 @@ def _given(option: str) -> bool:
 
 def _check_layout(folder: Path) -> None:
     """Refuse an option that does not fit the existing cluster: `up` does not change it."""
-    from shardkv.tools.settings import read_manifest
+    from shardkv.tools.cluster.settings import read_manifest
 
     manifest = read_manifest(folder)
     if manifest is None:
@@ -217,7 +217,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes pending_bytes shards map_used_bytes
     no_space health diverged agreed recover_to needs_snapshot repaired scrub port version level level_max.
     """
-    from shardkv.tools.peer_calls import cluster_status, group_leaders
+    from shardkv.tools.cluster.peer_calls import cluster_status, group_leaders
 
     if connect is None:
         rows = _do(folder, lambda cluster: cluster.status())
@@ -266,7 +266,7 @@ def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterat
 
 def _level_text(rows: list[dict[str, Any]]) -> str:
     """The cluster's level, and whether there is more to do."""
-    from shardkv.tools.peer_calls import group_levels
+    from shardkv.tools.cluster.peer_calls import group_levels
 
     levels = group_levels(rows)
     if 0 not in levels:
@@ -345,7 +345,7 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
     """
 
     async def work(cluster: Any) -> Any:
-        from shardkv.tools.replacement import replace_peer
+        from shardkv.tools.cluster.replacement import replace_peer
 
         return await replace_peer(cluster, peer_name)
 

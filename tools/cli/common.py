@@ -54,9 +54,9 @@ def one_line_errors() -> Iterator[None]:
     from shardkv.raftlog.codec import CodecError
     from shardkv.raftlog.net.base import NetworkError
     from shardkv.store.engine import StoreError
-    from shardkv.tools.cluster import ClusterError, WrongCall
-    from shardkv.tools.processes import ProcessError
-    from shardkv.tools.toml_file import SettingsError
+    from shardkv.tools.cluster.local import ClusterError, WrongCall
+    from shardkv.tools.cluster.processes import ProcessError
+    from shardkv.tools.cluster.toml_file import SettingsError
 
     try:
         yield
@@ -217,8 +217,8 @@ def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | N
     """The cluster's id (b"" if it is not known), the token to use, and the controllers' addresses, as told or as the
     cluster's directory has them. `folder` may be None only with `connect`."""
     from shardkv.raftlog.net.address import address_text, parse_address
-    from shardkv.tools.processes import is_locked
-    from shardkv.tools.settings import need_manifest
+    from shardkv.tools.cluster.processes import is_locked
+    from shardkv.tools.cluster.settings import need_manifest
 
     if connect is not None:
         try:

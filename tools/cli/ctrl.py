@@ -14,7 +14,7 @@ from shardkv.tools.cli.common import USAGE, Group, client_options, fail, one_lin
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient
-    from shardkv.tools.settings import GroupSpec
+    from shardkv.tools.cluster.settings import GroupSpec
 
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ def ask_controllers(folder: Path, connect: str | None, work: Callable[[Controlle
     cluster, token, controllers = seeds_of(folder, connect)
 
     async def body() -> T:
-        from shardkv.tools.peer_calls import controller_client, network
+        from shardkv.tools.cluster.peer_calls import controller_client, network
 
         async with network(cluster, token) as rpc:
             return await work(controller_client(rpc, controllers))
@@ -211,7 +211,7 @@ def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
-    from shardkv.tools.settings import need_manifest
+    from shardkv.tools.cluster.settings import need_manifest
 
     groups: dict[int, GroupSpec] = {}
     with one_line_errors():

@@ -27,9 +27,9 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
     Example: shardkv failpoints server-1-0 save.done=kill@3
     --json: one object per place: name what armed reached.
     """
-    from shardkv.tools.cluster import LocalCluster
-    from shardkv.tools.peer_calls import failpoints as ask
-    from shardkv.tools.peer_calls import network
+    from shardkv.tools.cluster.local import LocalCluster
+    from shardkv.tools.cluster.peer_calls import failpoints as ask
+    from shardkv.tools.cluster.peer_calls import network
 
     async def work() -> list[list[Any]]:
         cluster = LocalCluster(folder)

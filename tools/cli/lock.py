@@ -18,7 +18,7 @@ import trio
 from shardkv.errors import LockLost
 from shardkv.tools.cli.common import UNREACHABLE, USAGE, fail, json_option, place_options, raw, warn
 from shardkv.tools.cli.data import with_client
-from shardkv.tools.processes import open_process
+from shardkv.tools.cluster.processes import open_process
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client

@@ -8,7 +8,7 @@ import sys
 import click
 
 from shardkv.tools.cli.common import INTERRUPTED, UNREACHABLE, USAGE, warn
-from shardkv.tools.legacy.commands import WithOldCommands
+from shardkv.tools.cli.legacy import WithOldCommands
 
 SECTIONS = {
     "Run a cluster": {
@@ -32,7 +32,7 @@ SECTIONS = {
         "upgrade": ("upgrade:upgrade", "Bring a cluster of an earlier release up to date."),
     },
     "Read disks": {
-        "inspect": (".inspect.commands:inspect", "Read what is on a peer's disk: log, state, what happened when."),
+        "inspect": ("inspect.commands:inspect", "Read what is on a peer's disk: log, state, what happened when."),
         "story": ("story:story", "Create an accident, to learn `inspect` with."),
     },
     "Crash and check": {

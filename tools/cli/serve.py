@@ -12,7 +12,7 @@ import click
 from shardkv.tools.cli.common import USAGE, fail, json_option, one_line_errors, put_out
 
 if TYPE_CHECKING:
-    from shardkv.tools.settings import Manifest
+    from shardkv.tools.cluster.settings import Manifest
 
 
 @click.command()
@@ -61,7 +61,7 @@ def init(
     JSON keys: cluster, files [path].
     """
     from shardkv.raftlog.net.address import is_loopback, parse_address
-    from shardkv.tools.settings import FILE, GroupSpec, Manifest, new_cluster_id, new_token, operators_token
+    from shardkv.tools.cluster.settings import FILE, GroupSpec, Manifest, new_cluster_id, new_token, operators_token
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
@@ -95,8 +95,8 @@ def init(
 
 def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
     """Write all files of a new cluster. It overwrites no certificate and no key."""
-    from shardkv.tools.settings import CA_FILE, FILE, write_manifest
-    from shardkv.tools.toml_file import write_durably
+    from shardkv.tools.cluster.settings import CA_FILE, FILE, write_manifest
+    from shardkv.tools.cluster.toml_file import write_durably
 
     with one_line_errors():
         folder.mkdir(parents=True, exist_ok=True)
@@ -113,7 +113,7 @@ def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> No
 
 
 def _certificates(names: list[str]) -> dict[str, str]:
-    from shardkv.tools.settings import certificate_files
+    from shardkv.tools.cluster.settings import certificate_files
 
     try:
         return certificate_files(names)
@@ -123,7 +123,7 @@ def _certificates(names: list[str]) -> dict[str, str]:
 
 def _addresses(option: str, texts: str) -> tuple[str, ...]:
     from shardkv.raftlog.net.address import address_text, parse_address
-    from shardkv.tools.settings import MAX_GROUP_PEERS
+    from shardkv.tools.cluster.settings import MAX_GROUP_PEERS
 
     try:
         found = [parse_address(text.strip()) for text in texts.split(",")]

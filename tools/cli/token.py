@@ -46,8 +46,8 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     --json: name, role, token.
     """
     from shardkv.raftlog.net.access import Role
-    from shardkv.tools.peer_calls import wait_until_known
-    from shardkv.tools.settings import new_token
+    from shardkv.tools.cluster.peer_calls import wait_until_known
+    from shardkv.tools.cluster.settings import new_token
 
     _, own, controllers = seeds_of(folder, connect)
     made = new_token(None if own is None else own.encrypt)

@@ -19,8 +19,8 @@ import trio
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run
-from shardkv.tools.cluster import LocalCluster
-from shardkv.tools.peer_calls import controller_client, network
+from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.peer_calls import controller_client, network
 
 if TYPE_CHECKING:
     from rich.console import Group

@@ -62,8 +62,8 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
 def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     """Returns the level, and whether it has risen."""
     from shardkv.raftlog.types import LEVEL
+    from shardkv.tools.cluster.settings import need_manifest
     from shardkv.tools.rolling_upgrade import NotUpgraded, raise_level, stored_level
-    from shardkv.tools.settings import need_manifest
 
     try:
         cluster, token, seeds = seeds_of(folder, connect)

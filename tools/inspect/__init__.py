@@ -1,8 +1,8 @@
 """`shardkv inspect`: read what is on a peer's disk, whether the peer is stopped, running or damaged.
 
-A damaged file may kill the process that reads it. So one process prints, and another one reads:
+A damaged file may kill the process that reads it. So one process prints (`shardkv.tools.cli.inspect`), and another one
+reads:
 
-    commands, peer_commands, state_commands, group_commands, file_commands    print answers
     reader                    asks: it starts the process below, or `remote` for a running peer
     verbs                     the process that reads, and its table of questions
     directory                 opens the environments of a peer

@@ -51,6 +51,8 @@ from shardkv.store.directory import locked_directory, make_directory, sync_direc
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, peer_name, read_manifest, write_manifest
+from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.inspect.directory import (
     NotThere,
     OpenPeer,
@@ -62,8 +64,6 @@ from shardkv.tools.inspect.directory import (
 )
 from shardkv.tools.inspect.verify import verify_peer
 from shardkv.tools.inspect.words import Row
-from shardkv.tools.settings import GroupSpec, Manifest, new_cluster_id, peer_name, read_manifest, write_manifest
-from shardkv.tools.toml_file import SettingsError
 
 MAGIC = b"SKVEXP\r\n"
 VERSION = 2
@@ -488,7 +488,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
 
 def _with_peer(manifest: Manifest, peer: OpenPeer, view: View) -> Manifest:
     """The manifest with the group of this peer, as the peer knows it."""
-    from shardkv.tools.processes import free_ports  # which loads Trio
+    from shardkv.tools.cluster.processes import free_ports  # which loads Trio
 
     gid, number = peer.stamp.gid, peer.stamp.peer
     members = _membership(view, peer.stamp).voters

@@ -90,7 +90,7 @@ def _function_of(verb: str) -> Callable[..., Any]:
 
 
 def prepare(arguments: Sequence[str]) -> None:
-    """Load what the arguments need (see `shardkv.tools.fork_server`)."""
+    """Load what the arguments need (see `shardkv.tools.cluster.fork_server`)."""
     _function_of(arguments[0])
 
 

@@ -3,12 +3,11 @@
 Nothing here warns, and no help or tutorial shows it. New code uses none of it.
 
     names      old names of members, arguments, faults, failpoints and JSON keys
-    commands   old options and commands
     versions   the old rule for versions, for `shardkv check`
     machine    state machines with `apply(txn, command, at)` and `stamp`
     imports    the top-level names `tools`, `store`, `raftlog` and `ctrler`; `shardkv.legacy` turns them on
     sim, chaos what the old modules had, and today's modules do not
 
-The client may not import `tools`, so it has four old forms itself: `shardkv.Clerk`, its `page`,
+Old options and commands are in `shardkv.tools.cli.legacy`. The client may not import `tools`, so it has four old forms itself: `shardkv.Clerk`, its `page`,
 `connect(addresses=...)`, and `ShardConfig.keeping` without `stay`.
 """

@@ -21,9 +21,12 @@ TOP = ("tools", "store", "raftlog", "ctrler")
 MOVED = {
     "ctrler.clerk": "ctrler.api",
     "raftlog.net.tcp": "raftlog.net.tcp_client",
-    "tools.layout": "tools.cluster",
+    "raftlog.net.sim": "tools.sim.network",
+    "tools.chaos.machine_peer": "tools.machines.machine_peer",
+    "tools.cluster": "tools.cluster.local",
+    "tools.layout": "tools.cluster.local",
     "tools.proxy.local": "tools.proxy",
-    "tools.pytest_plugin.processes": "tools.cluster",
+    "tools.pytest_plugin.processes": "tools.cluster.local",
     "tools.pytest_plugin.sim": "tools.legacy.sim",
 }
 """Old modules, and where they are in `shardkv` today. All others have the same name there."""

@@ -32,7 +32,16 @@ from pathlib import Path
 from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
 from shardkv.raftlog.net.address import address_text
 from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
-from shardkv.tools.cluster import ClusterError, LocalCluster, Tell
+from shardkv.tools.cluster.local import ClusterError, LocalCluster, Tell
+from shardkv.tools.cluster.processes import is_locked
+from shardkv.tools.cluster.settings import (
+    FILE,
+    TOKEN_FILE,
+    Manifest,
+    settings_text,
+    write_manifest,
+)
+from shardkv.tools.cluster.toml_file import write_durably
 from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.migration.new_peers import verify, write_peers
 from shardkv.tools.migration.old_cluster import read_cluster
@@ -44,15 +53,6 @@ from shardkv.tools.migration.old_settings import (
     read_old_manifest,
     with_data,
 )
-from shardkv.tools.processes import is_locked
-from shardkv.tools.settings import (
-    FILE,
-    TOKEN_FILE,
-    Manifest,
-    settings_text,
-    write_manifest,
-)
-from shardkv.tools.toml_file import write_durably
 
 KEPT = "before-upgrade"
 """Where the original stays, in the cluster's directory."""

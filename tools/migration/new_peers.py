@@ -19,17 +19,17 @@ from shardkv.peer.host import create_peer
 from shardkv.protocol import EMPTY_SUMMARY, Code, Install
 from shardkv.raftlog import storage
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster import ClusterError, Tell
+from shardkv.tools.cluster.local import ClusterError, Tell
+from shardkv.tools.cluster.settings import (
+    Manifest,
+    PeerSettings,
+)
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.verify import verify_peer
 from shardkv.tools.migration.old_cluster import OldCluster
 from shardkv.tools.migration.old_rules import (
     Row,
     Totals,
-)
-from shardkv.tools.settings import (
-    Manifest,
-    PeerSettings,
 )
 
 BATCH_BYTES = 4 << 20

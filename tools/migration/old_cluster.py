@@ -22,15 +22,15 @@ from shardkv.raftlog.types import ZERO, EntryKind, LogId, Member, Membership, Mo
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.cluster import ClusterError, Tell
-from shardkv.tools.inspect.reader import Unreadable, ask
-from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
-from shardkv.tools.settings import (
+from shardkv.tools.cluster.local import ClusterError, Tell
+from shardkv.tools.cluster.settings import (
     FILE,
     Manifest,
     peer_name,
     split_name,
 )
+from shardkv.tools.inspect.reader import Unreadable, ask
+from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
 
 _DAMAGE = (StoreError, CodecError, struct.error, OSError)
 

@@ -15,8 +15,8 @@ from shardkv.raftlog.codec import CodecError, array, loads
 from shardkv.raftlog.machine import Operation
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.records import prefix_stop, u64
-from shardkv.tools.cluster import ClusterError
-from shardkv.tools.settings import (
+from shardkv.tools.cluster.local import ClusterError
+from shardkv.tools.cluster.settings import (
     MAX_SHARDS,
 )
 

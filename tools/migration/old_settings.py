@@ -6,12 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
-from shardkv.tools.migration.old_cluster import OldCluster
-from shardkv.tools.migration.old_rules import (
-    checked_shards,
-)
-from shardkv.tools.processes import free_ports
-from shardkv.tools.settings import (
+from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.settings import (
     CLUSTER_ID_BYTES,
     FILE,
     FORMAT,
@@ -30,7 +26,11 @@ from shardkv.tools.settings import (
     read_token,
     split_name,
 )
-from shardkv.tools.toml_file import SettingsError, TomlTable
+from shardkv.tools.cluster.toml_file import SettingsError, TomlTable
+from shardkv.tools.migration.old_cluster import OldCluster
+from shardkv.tools.migration.old_rules import (
+    checked_shards,
+)
 
 
 def peer_paths(folder: Path, suffix: str = "") -> list[Path]:

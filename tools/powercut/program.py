@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from shardkv.tools.cluster.processes import last_line
 from shardkv.tools.powercut.campaign import PATIENCE_S, Recorded
 from shardkv.tools.powercut.disk import BEGIN, Disk, Mark, Names, Resize, Step, Tree, Write
 from shardkv.tools.powercut.recording import BadTrace, read_recording, record
-from shardkv.tools.processes import last_line
 
 FILES_BYTES_MAX = 16 << 20
 """How much the folder of a program may hold. All of it is written once for each state."""

@@ -1,6 +1,6 @@
 """Simulated worlds: whole clusters in one process, in virtual time, from a seed.
 
-The peers, clients and controllers run the same code as in production. Only the network (`shardkv.raftlog.net.sim`),
-the disks and the clock (`shardkv.raftlog.net.virtual_time`) are simulated. Equal seeds give equal traces, also in
+The peers, clients and controllers run the same code as in production. Only the network (`shardkv.tools.sim.network`),
+the disks and the clock (`shardkv.tools.simnet.virtual_time`) are simulated. Equal seeds give equal traces, also in
 different processes.
 """

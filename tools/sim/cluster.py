@@ -29,13 +29,13 @@ from shardkv.peer.server import Gate, GroupServer
 from shardkv.protocol import MAX_PAGE_BYTES
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.net.sim import SimHost
 from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.group import SimGroup, SimPeer, needs_of, server_name
+from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
 
 

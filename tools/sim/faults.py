@@ -14,11 +14,11 @@ from random import Random
 
 import trio
 
-from shardkv.raftlog.net.sim import UNRELIABLE
 from shardkv.raftlog.types import Mode
 from shardkv.tools.cuts import CUTS, Cut, between, describe
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import UNRELIABLE
 
 Fault = Callable[[SimGroup, int, Random], AbstractAsyncContextManager[str]]
 """The fault lasts as long as its block. It gives a text that says whom it has hit. A fault may ignore the peer, and hit the

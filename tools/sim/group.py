@@ -22,7 +22,6 @@ from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.membership import ANSWER_S, Formation, admit_replacement, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
-from shardkv.raftlog.net.sim import SimHost
 from shardkv.raftlog.node import Node, NodeLimits
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.rsm import Rsm
@@ -34,6 +33,7 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cuts import Hosts
 from shardkv.tools.sim.client import GroupClient, answer_commands
 from shardkv.tools.sim.disk import SimWriter
+from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
 
 T = TypeVar("T")

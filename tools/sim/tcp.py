@@ -18,9 +18,9 @@ import trio
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role, Token
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, EnvelopeSink, Request, RequestSink
-from shardkv.raftlog.net.sim import NetConditions, SimHost, SimNetwork
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.tools.sim.network import NetConditions, SimHost, SimNetwork
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, World
 from shardkv.tools.simnet.current import HOST
 from shardkv.tools.simnet.network import LOOPBACK

@@ -14,16 +14,16 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.errors import leaves
-from shardkv.raftlog.net.sim import RELIABLE, NetConditions, SimHost, SimNetwork
-from shardkv.raftlog.net.virtual_time import run_virtual
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cuts import Link
 from shardkv.tools.sim.disk import DiskConditions, SimWriter
+from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.sim.tcp import TcpNetwork
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.simnet import World
 from shardkv.tools.simnet.seeds import Trace as Trace
 from shardkv.tools.simnet.seeds import sub_rng as sub_rng
+from shardkv.tools.simnet.virtual_time import run_virtual
 
 T = TypeVar("T")
 

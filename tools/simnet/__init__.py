@@ -12,7 +12,7 @@
     report   what a person needs to understand a failure
 
 It imports Trio, what Trio itself needs, the standard library, and three modules of ours for which the same holds
-(`shardkv.raftlog.net.virtual_time`, `shardkv.tools.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
+(`shardkv.tools.simnet.virtual_time`, `shardkv.tools.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
 its own.
 """
 

@@ -11,9 +11,9 @@ from itertools import combinations
 from random import Random
 from typing import TYPE_CHECKING
 
-from shardkv.raftlog.net.virtual_time import VirtualClock
 from shardkv.tools.cuts import Link, between, describe
 from shardkv.tools.simnet.seeds import Trace
+from shardkv.tools.simnet.virtual_time import VirtualClock
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host

@@ -20,7 +20,6 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.raftlog.net.virtual_time import VirtualClock, run_virtual
 from shardkv.tools.simnet import standins
 from shardkv.tools.simnet.current import HOST, playing
 from shardkv.tools.simnet.faults import FAULTS, Fault, Plan, draw, inject
@@ -32,6 +31,7 @@ from shardkv.tools.simnet.network import LinkConditions, Network
 from shardkv.tools.simnet.report import PACKETS, Packet, picture, place, waiting
 from shardkv.tools.simnet.seeds import Trace, sub_rng
 from shardkv.tools.simnet.sockets import Socket
+from shardkv.tools.simnet.virtual_time import VirtualClock, run_virtual
 
 T = TypeVar("T")
 

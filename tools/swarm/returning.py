@@ -15,11 +15,11 @@ from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import Envelope, HeartbeatReply
-from shardkv.raftlog.net.sim import RELIABLE
 from shardkv.raftlog.node import NodeLimits
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import RELIABLE
 from shardkv.tools.sim.world import SimWorld
 
 PAUSE_S = 0.004

@@ -26,7 +26,6 @@ from shardkv.errors import KvError, leaves
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.sim import RELIABLE, SimHost
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
 from shardkv.store.engine import StoreError
@@ -35,6 +34,7 @@ from shardkv.tools.checker.linearizability import HistoryBroken, Verdict
 from shardkv.tools.checker.linearizability import judge as judge_history
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import RELIABLE, SimHost
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate, sub_rng
 from shardkv.tools.swarm.changes import Changer

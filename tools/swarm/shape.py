@@ -12,10 +12,10 @@ from random import Random
 
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.node import NodeLimits
 from shardkv.store.writer import FAST_S
 from shardkv.tools.sim.disk import DiskConditions
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import sub_rng
 
 SLOWEST_S = 0.45

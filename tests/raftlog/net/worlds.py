@@ -23,12 +23,12 @@ from shardkv.raftlog.messages import Envelope, Message
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink, RpcClient, Transport
-from shardkv.raftlog.net.sim import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.raftlog.net.virtual_time import run_virtual
-from shardkv.tools.settings import certificate_files
+from shardkv.tools.cluster.settings import certificate_files
+from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
+from shardkv.tools.simnet.virtual_time import run_virtual
 
 CLUSTER = b"contract-cluster"
 GID = 3

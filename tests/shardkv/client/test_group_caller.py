@@ -16,10 +16,10 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, RequestSink
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
 LOSSY = NetConditions(delay_s=(0.0001, 0.026), request_loss=0.1, reply_loss=0.1, silent=True)

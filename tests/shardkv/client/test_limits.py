@@ -17,9 +17,9 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES, Code, Method
 from shardkv.raftlog.net.base import Request, TooLong
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
 

@@ -15,9 +15,9 @@ from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
 from shardkv.protocol import Hint
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.redis.commands import KeyCalls
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
 

@@ -14,8 +14,8 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import Request
-from shardkv.raftlog.net.sim import NetConditions
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
 

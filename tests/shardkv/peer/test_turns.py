@@ -16,7 +16,7 @@ from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, Role
-from shardkv.tools.processes import free_ports
+from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate

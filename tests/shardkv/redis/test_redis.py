@@ -46,7 +46,7 @@ from shardkv.redis.commands import (
 from shardkv.redis.connection import STRANGER_COMMANDS, Connection, Kept
 from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
 from shardkv.redis.server import NAME_BYTES
-from shardkv.tools.settings import new_token
+from shardkv.tools.cluster.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 
 LEADER, OTHER = 0, 1

@@ -21,9 +21,9 @@ from shardkv.tools.bench.report import Report
 from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import Plan, Point, Workload
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster import Layout
-from shardkv.tools.peer_calls import network
-from shardkv.tools.processes import child_environment, is_locked
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.peer_calls import network
+from shardkv.tools.cluster.processes import child_environment, is_locked
 
 
 def tiny(*points: Point) -> Plan:

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from shardkv.tools.chaos.cluster import clock_file, set_clock
-from shardkv.tools.processes import child_environment
+from shardkv.tools.cluster.processes import child_environment
 
 TOLD = """
 import sys, time

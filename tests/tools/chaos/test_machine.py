@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.processes import ROOT, child_environment
+from shardkv.tools.cluster.processes import ROOT, child_environment
 
 EXAMPLE = ROOT / "docs" / "examples" / "counter"
 

@@ -22,7 +22,7 @@ from shardkv.tools.chaos.places import ForgetfulDisk
 from shardkv.tools.chaos.run import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, run_chaos, summary
 from shardkv.tools.checker.history import read_history
 from shardkv.tools.cli.chaos import chaos
-from shardkv.tools.cluster import Layout
+from shardkv.tools.cluster.local import Layout
 from shardkv.tools.inspect import reader
 from tests.tools.inspect.small_peer import make_peer
 

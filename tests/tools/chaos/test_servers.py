@@ -20,7 +20,7 @@ from shardkv.tools.chaos.run import PASSED, ChaosOutcome, ChaosPlan, run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call, load_system
 from shardkv.tools.cli.chaos import chaos
-from shardkv.tools.processes import ROOT, ProcessError
+from shardkv.tools.cluster.processes import ROOT, ProcessError
 from shardkv.tools.proxy import CUT
 
 EXAMPLES = ROOT / "docs" / "examples" / "servers"

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.tools.cluster import Layout, LocalCluster
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from tests.tools.cluster.test_crash import clients
 from tests.tools.installed import made_once
-from tests.tools.test_crash import clients
 
 
 async def _make(folder: Path) -> None:

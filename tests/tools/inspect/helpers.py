@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import SlotEngine
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.commands import inspect
+from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.directory import open_peer
 from tests.tools.inspect.played_peer import TABLES
 

@@ -15,7 +15,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, fill_log, fill_state, write_applied
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.commands import inspect
+from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.directory import environments, open_peer
 from shardkv.tools.inspect.reader import findings, verify_places
 from tests.tools.inspect.helpers import contents

@@ -16,7 +16,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.commands import inspect
+from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.export import (
     MAGIC,
     BadFile,

@@ -11,9 +11,9 @@ import trio
 from click.testing import CliRunner, Result
 
 from shardkv.peer.exports import kept_exports
-from shardkv.tools.cluster import Layout
-from shardkv.tools.inspect.commands import inspect
-from tests.tools.test_crash import clients, running
+from shardkv.tools.cli.inspect.commands import inspect
+from shardkv.tools.cluster.local import Layout
+from tests.tools.cluster.test_crash import clients, running
 
 pytestmark = [pytest.mark.process, pytest.mark.system]
 

@@ -18,7 +18,7 @@ from shardkv.protocol import Delete, Freeze, Put, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.tools.inspect.commands import inspect
+from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.log import BLOCK, diagnostic, redacted
 from shardkv.tools.inspect.words import clock
 from tests.tools.inspect.made import NOON_MS, Made, noop

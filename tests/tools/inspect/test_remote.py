@@ -15,10 +15,10 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
-from shardkv.tools.cluster import Layout, LocalCluster
-from shardkv.tools.inspect.commands import inspect
+from shardkv.tools.cli.inspect.commands import inspect
+from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.inspect.reader import Unreadable, ask, is_address
-from tests.tools.test_crash import clients, running
+from tests.tools.cluster.test_crash import clients, running
 
 pytestmark = pytest.mark.process
 

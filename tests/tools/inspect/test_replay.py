@@ -14,7 +14,7 @@ from shardkv.machine.versioned import ROWS
 from shardkv.raftlog.storage import LOG_TABLES, SlotEngine, index_key, read_applied, write_applied, write_intent
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.fork_server import Start
+from shardkv.tools.cluster.fork_server import Start
 from shardkv.tools.inspect import state
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.export import export_peer

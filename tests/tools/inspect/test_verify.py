@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from shardkv.machine.versioned import ROWS
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import MAP_SIZE_BYTES, LmdbEngine
-from shardkv.tools.inspect.commands import inspect
+from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.reader import findings
 from tests.measure.long_log import make_long_log
 from tests.tools.inspect.helpers import change

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.tools.cluster import Layout, LocalCluster
+from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cuts import between
 from shardkv.tools.proxy import CUT, behind_proxy
 

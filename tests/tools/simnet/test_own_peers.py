@@ -26,7 +26,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_state, state_tables
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.settings import operators_token
+from shardkv.tools.cluster.settings import operators_token
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.simnet import Host, LinkConditions, World
 from tests.raftlog.net.worlds import certificate_text

@@ -1,0 +1,189 @@
+"""`shardkv up --from`: a cluster begins with the keys of a folder. Then `shardkv lock`, on the same cluster."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.protocol import Code, Install, InstallChunk, Method, unpack_summary
+from shardkv.tools.cluster.folder_source import open_source
+from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
+from tests.shardkv.boxes import Box
+
+pytestmark = pytest.mark.process
+
+LIMIT_S = 60
+SHARDKV = (sys.executable, "-m", "shardkv.tools.cli.main")
+
+
+class Copied(NamedTuple):
+    """A cluster, and the rows of the folder that it was made of."""
+
+    folder: Path
+    rows: list[shardkv.Row]
+
+
+def fill(folder: Path) -> list[shardkv.Row]:
+    """A folder with keys in all shards. Some have later versions, one expires, one has expired, and one was
+    deleted."""
+    with shardkv.open_sync(folder) as kv:
+        kv.put_many({f"key-{number}": bytes(number % 3000) for number in range(2000)})
+        kv.put_many({f"key-{number}": b"again" for number in range(0, 2000, 7)})
+        kv.put("late", b"1", ttl=3600)
+        kv.put("soon", b"1", ttl=0.01)
+        kv.put("deleted", b"1")
+        kv.delete("deleted")
+        assert next(change for change in kv.watch("soon") if change.value is None)
+        return list(kv.scan())
+
+
+@pytest.fixture(scope="module")
+def copied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Copied]:
+    """Its first `up` is interrupted between two shards, and the second one when all are copied."""
+    place = tmp_path_factory.mktemp("from")
+    rows = fill(place / "notes")
+    early, late = trio.CancelScope(), trio.CancelScope()
+
+    def tell(line: str) -> None:
+        if "shard 5 " in line:
+            early.cancel()
+        if "the first configuration" in line:
+            late.cancel()
+
+    cluster = LocalCluster(place / "c", tell)
+    small = {"ctrl_peers": 1, "groups": 2, "replicas": 1}
+
+    async def up() -> None:
+        with open_source(place / "notes", Layout.shards) as source:
+            with early:
+                await cluster.up(Layout(**small, source=source))
+            assert early.cancelled_caught and not cluster.manifest.published
+            with pytest.raises(ClusterError, match="give the same folder again"):
+                await cluster.up(Layout(**small))
+            with late:
+                await cluster.up(Layout(**small, source=source))
+            assert late.cancelled_caught and not cluster.manifest.published
+            await cluster.up(Layout(**small))  # the cluster has all keys, so it needs the folder no more
+            with pytest.raises(ClusterError, match="there is a cluster already"):
+                await cluster.up(Layout(**small, source=source))
+
+    try:
+        trio.run(up)
+        yield Copied(place / "c", rows)
+    finally:
+        trio.run(cluster.kill_all)
+
+
+def test_a_cluster_has_the_keys_of_a_folder(copied: Copied) -> None:
+    with shardkv.connect_sync(copied.folder) as kv:
+        assert list(kv.scan()) == copied.rows
+        assert len(copied.rows) == 2001 and {row.version for row in copied.rows} >= {1, 2}
+        assert 3000 < (kv.ttl("late") or 0) <= 3600
+        assert kv.put("deleted", b"2") > 2000, "an old version never fits a new key"
+
+
+def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: Path) -> None:
+    notes, cluster = tmp_path / "notes", LocalCluster(tmp_path / "c")
+    with shardkv.open_sync(notes) as kv:
+        kv.put_many({f"key-{number}": b"1" for number in range(50)})
+    small = {"ctrl_peers": 1, "groups": 1, "replicas": 1, "shards": 1}
+    with cluster.locked(), open_source(notes, 1) as source:
+        cluster.prepare(Layout(**small, source=source))
+    with cluster.locked(), open_source(notes, 12) as source, pytest.raises(ClusterError, match="12 shards, not 1"):
+        cluster.prepare(Layout(**small, source=source))
+    try:
+        subprocess.run(
+            [*SHARDKV, "up", "--from", notes, "--dir", cluster.folder, "--detach"], check=True, timeout=LIMIT_S
+        )
+        with shardkv.connect_sync(cluster.folder) as kv:
+            assert len(list(kv.scan())) == 50
+    finally:
+        trio.run(cluster.down)
+
+
+async def test_a_key_does_not_live_longer_because_its_folder_was_closed(tmp_path: Path) -> None:
+    async with shardkv.open(tmp_path) as kv:
+        await kv.put("session", b"ann", ttl=0.3)
+    await trio.sleep(0.4)
+    with open_source(tmp_path, 1) as source:
+        page = await source.call(Method.READ_SHARD, [0, 1, b"", 1 << 20], deadline_s=None)
+    _, summary, entries, last, _ = page
+    box = Box(GroupMachine(1))
+    assert box.do(InstallChunk(0, 1, b"", b"")) == [0, b""]
+    assert box.do(InstallChunk(0, 1, b"", entries)) == [0, last]
+    assert box.do(Install(0, 1, unpack_summary(summary))) == [0]
+    assert box.get(b"session") == [Code.NO_KEY]
+
+
+# --- shardkv lock ----------------------------------------------------------------------------------------------------
+
+
+def locked(copied: Copied, script: str, *options: str) -> subprocess.Popen[str]:
+    """Run a shell script under the lock `job`."""
+    return started("lock", "job", "--dir", str(copied.folder), *options, "--", "sh", "-c", script)
+
+
+def started(*words: str, before: tuple[str, ...] = ()) -> subprocess.Popen[str]:
+    """Start a `shardkv` command. `before` is another command that starts it."""
+    return subprocess.Popen(
+        [*before, *SHARDKV, *words],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def outcome(process: subprocess.Popen[str]) -> tuple[int, str]:
+    """The exit code, and what is left of the output. It ends when all processes have ended that could write more."""
+    said, _ = process.communicate(timeout=LIMIT_S)
+    return process.returncode, said
+
+
+def test_a_command_runs_alone_and_gets_a_greater_token_each_time(copied: Copied) -> None:
+    first = locked(copied, "echo $SHARDKV_LOCK_TOKEN; exec sleep 60")
+    assert first.stdout is not None
+    token = int(first.stdout.readline())
+    code, said = outcome(locked(copied, "echo too early", "--wait", "0"))
+    assert (code, said) == (3, "shardkv: somebody else holds the lock b'job'\n")
+    second = locked(copied, "echo $SHARDKV_LOCK_TOKEN; exit 7")
+    first.send_signal(signal.SIGTERM)
+    assert outcome(first) == (128 + signal.SIGTERM, "")
+    code, said = outcome(second)
+    assert code == 7 and int(said) > token
+
+
+def test_a_command_ends_with_its_lock_and_so_does_what_it_has_started(copied: Copied) -> None:
+    process = locked(copied, "sleep 60 & trap '' TERM; echo begun; wait; wait; sleep 60", "--ttl", "3")
+    assert process.stdout is not None and process.stdout.readline() == "begun\n"
+    with shardkv.connect_sync(copied.folder) as kv:
+        kv.delete("job")
+    began = time.monotonic()
+    assert outcome(process) == (3, "shardkv: the lock 'job' was lost, so the command was ended\n")
+    assert time.monotonic() - began < 3
+
+
+def test_what_nohup_ignores_the_command_ignores_too(copied: Copied) -> None:
+    script = "kill -HUP $PPID; kill -HUP $$; exit 7"
+    words = ("lock", "job", "--dir", str(copied.folder), "--", "sh", "-c", script)
+    assert outcome(started(*words, before=("nohup",)))[0] == 7
+
+
+def test_a_command_that_does_not_start_has_the_exit_codes_of_a_shell(copied: Copied) -> None:
+    no_program = str(copied.folder / "cluster.toml")
+    for command, code, why in (
+        ("no-such-command", 127, "No such file or directory"),
+        (no_program, 126, "Permission denied"),
+    ):
+        process = started("lock", "job", "--dir", str(copied.folder), "--", command)
+        assert outcome(process) == (code, f"shardkv: {command}: {why}\n")

@@ -1,0 +1,138 @@
+"""What `shardkv init --tls` and `--insecure` mean for new tokens and for callers, with a real controller."""
+
+from __future__ import annotations
+
+import json
+import socket
+import ssl
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from operator import eq
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+import shardkv
+from shardkv.client.api import _located, find_token
+from shardkv.raftlog.net.access import Token
+from shardkv.tools.cli.common import seeds_of
+from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
+from shardkv.tools.cluster.settings import certificate_files, need_manifest
+from tests.raftlog.net.worlds import signed
+
+pytestmark = pytest.mark.process
+
+
+def command(*words: str | Path, token: str | None = None) -> Result:
+    return CliRunner().invoke(cli, [*map(str, words)], env={"SHARDKV_TOKEN": token})
+
+
+@contextmanager
+def controller(folder: Path, *options: str) -> Iterator[int]:
+    """Make a cluster and start its controller. Yields the port."""
+    port, other = free_ports(2)
+    made = command("init", *options, "--out", folder, "--ctrl", f"127.0.0.1:{port}", "--group", f"127.0.0.1:{other}")
+    assert made.exit_code == 0, made.output
+    words = [*serve_command(folder / "server-0-0.toml"), "--new"]
+    with subprocess.Popen(words, stdout=subprocess.DEVNULL, env=child_environment()) as process:
+        try:
+            yield port
+        finally:
+            process.kill()
+
+
+def tls_version(port: int, highest: ssl.TLSVersion) -> str | None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, highest
+    with socket.create_connection(("127.0.0.1", port), 30) as raw, context.wrap_socket(raw) as stream:
+        return stream.version()
+
+
+def test_a_cluster_with_tls_makes_tokens_for_tls_and_takes_nothing_less(tmp_path: Path) -> None:
+    with controller(tmp_path, "--tls") as port:
+        token = command("token", "add", "ops", "--role", "admin", "--dir", tmp_path, "--deadline", "60").stdout
+        assert token.startswith("tls:")
+        assert "ops  admin" in command("token", "list", "--dir", tmp_path, token=token).stdout
+        plain = command("token", "list", "--dir", tmp_path, token=token.removeprefix("tls:"))
+        assert plain.exit_code != 0 and "put `tls:` before the token" in plain.stderr
+        with pytest.raises((ssl.SSLError, ConnectionResetError)):
+            tls_version(port, ssl.TLSVersion.TLSv1_2)
+        assert tls_version(port, ssl.TLSVersion.TLSv1_3) == "TLSv1.3"
+
+
+def test_status_warns_before_a_certificate_expires_and_callers_check_the_authority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def status_once(key: str, wanted: Callable[[Any], bool]) -> str:
+        """What people see, once the peer says this about its certificate."""
+        for _ in range(1000):
+            row = json.loads(command("status", "--json", "--dir", tmp_path).stdout.splitlines()[0])
+            text = " ".join(command("status", "--dir", tmp_path).stdout.split())
+            if "port" in row and wanted(row["port"]["certificate"][key]) and "server-0-0 running" in text:
+                return text
+        raise AssertionError(row)
+
+    monkeypatch.delenv("SHARDKV_TOKEN", raising=False)
+    with controller(tmp_path, "--tls") as port:
+        assert command("token", "list", "--dir", tmp_path, "--deadline", "60").exit_code == 0
+        for days in (31, 29):
+            expires = datetime.now(UTC) + timedelta(days=days)
+            signed(tmp_path, "server-0-0", expires)
+            text = status_once("expires_s", partial(eq, int(expires.timestamp())))
+            assert (f"server-0-0.crt expires on {expires:%Y-%m-%d %H:%M} UTC" in text) is (days < 30)
+        (tmp_path / "server-0-0.key").write_text("half a file")
+        assert "it still uses its old certificate" in status_once("problem", bool)
+
+        other = tmp_path / "other.crt"
+        other.write_text(certificate_files([])["ca.crt"])
+        token = (tmp_path / "admin.token").read_text()
+        kv = shardkv.connect_sync(f"127.0.0.1:{port}", token=token, ca=other, deadline_s=1.5)
+        with kv, pytest.raises(shardkv.Unavailable, match="certificate is not accepted"):
+            kv.get("key")
+        with pytest.raises(ValueError, match="has no certificate"):
+            shardkv.connect_sync(tmp_path, ca=tmp_path / "admin.token")
+        other.replace(tmp_path / "ca.crt")
+        assert "certificate is not accepted" in command("status", "--dir", tmp_path).stderr
+        down = command("down", "--dir", tmp_path)
+        assert down.exit_code == 3 and "not stopped: server-0-0" in down.stderr
+        monkeypatch.setenv("SHARDKV_CA", str(tmp_path / "ca.crt"))
+        get = command("get", "key", "--deadline", "1.5", "--connect", f"127.0.0.1:{port}", token=token)
+        assert "certificate is not accepted" in get.stderr
+    refused = subprocess.run(serve_command(tmp_path / "server-0-0.toml"), capture_output=True, text=True, timeout=60)
+    assert refused.returncode == 2 and "no key that fits" in refused.stderr and refused.stderr.count("\n") == 1
+
+
+def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2").exit_code == 0
+    text, ca, other = (tmp_path / "admin.token").read_text(), tmp_path / "ca.crt", tmp_path / "server-0-0.crt"
+
+    def authority(token: Token | None) -> Path | None:
+        assert token is not None
+        return token.ca
+
+    monkeypatch.setenv("SHARDKV_TOKEN", text)
+    assert authority(seeds_of(tmp_path, "127.0.0.1:1")[1]) == ca
+    monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))
+    assert authority(find_token()) == authority(find_token(text=text)) == ca
+    assert _located("127.0.0.1:1", {"ca": None})[1]["ca"] == ca
+    monkeypatch.setenv("SHARDKV_CA", str(other))
+    assert authority(find_token()) == authority(need_manifest(tmp_path).token) == other
+    assert authority(find_token(ca=ca)) == ca and authority(find_token(ca="")) is None
+
+
+def test_init_overwrites_no_key(tmp_path: Path) -> None:
+    (tmp_path / "ca.key").write_text("mine")
+    refused = command("init", "--tls", "--out", tmp_path, "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
+    assert refused.exit_code == 2 and "ca.key exists already" in refused.stderr
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
+
+
+def test_an_insecure_cluster_makes_insecure_tokens(tmp_path: Path) -> None:
+    with controller(tmp_path, "--insecure"):
+        assert command("token", "add", "shop", "--dir", tmp_path, "--deadline", "60").stdout.startswith("insecure:")

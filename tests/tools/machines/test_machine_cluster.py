@@ -1,0 +1,36 @@
+"""Somebody's own state machine in real processes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from shardkv.store.engine import WriteTxn
+from shardkv.testing import ProcessGroup, SimpleMachine
+from shardkv.tools.cluster.local import ClusterError
+
+
+class Bank(SimpleMachine):
+    """Knows one account, and raises an exception for all others."""
+
+    tables = ("bank",)
+
+    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
+        total = {b"ann": 1}[command] + int(txn.get("bank", command) or 0)
+        txn.put("bank", command, b"%d" % total)
+        return b"%d" % total
+
+
+@pytest.mark.process
+@pytest.mark.system  # ten seconds
+def test_a_group_goes_on_after_a_kill_and_says_why_it_ended(tmp_path: Path) -> None:
+    with ProcessGroup(tmp_path, Bank) as group:
+        assert group.run(group.call, b"ann") == b"1"
+        leader = group.run(group.leader, 0)
+        group.run(group.kill, leader)
+        assert group.run(group.call, b"ann") == b"2"
+        group.run(group.start, leader)
+        group.run(group.check_states)
+        with pytest.raises(ClusterError, match=r"died of a defect: KeyError: b'bob' \(.*, line \d+, in execute\)"):
+            group.run(group.call, b"bob")

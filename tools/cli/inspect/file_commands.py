@@ -1,0 +1,118 @@
+"""`shardkv inspect export | import | copy | repair`: new files and directories from those of a peer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from shardkv.peer.first_format import is_old_peer, way_on
+from shardkv.tools.cli.common import json_option
+from shardkv.tools.cli.inspect.commands import DIRECTORY, show
+from shardkv.tools.inspect.reader import ask
+from shardkv.tools.inspect.words import Row
+
+
+def _free(context: click.Context, parameter: click.Parameter, value: Path) -> Path:
+    if value.exists() or value.is_symlink():
+        raise click.UsageError(f"{value} exists already: nothing is overwritten, give another name")
+    return value
+
+
+PATH = click.Path(path_type=Path)
+NEW = click.argument("new", type=PATH, metavar="NEW", callback=_free)
+
+
+@click.command()
+@DIRECTORY
+@click.argument("file", type=PATH, metavar="FILE", callback=_free)
+@json_option
+def export(directory: Path, file: Path, as_json: bool) -> None:
+    """Save the directory of a stopped or running peer to the new FILE, with checksums.
+
+    \b
+    Example: shardkv inspect export shardkv-data/server-1-0 server-1-0.skv
+    --json: one object: file tables records bytes applied: the index that the state is as of, null for a kvsrv.
+    """
+
+    def text(found: Row) -> str:
+        return f"{file}: {found['records']} records of {found['tables']} tables, {found['bytes']} bytes"
+
+    show(ask("export", directory, file), as_json, text)
+
+
+@click.command(name="import")
+@click.argument("file", type=PATH, metavar="FILE")
+@click.argument("directory", type=PATH, metavar="DIR", callback=_free)
+@click.option(
+    "--same-cluster", is_flag=True, help="Move the peer within its cluster. The old one must never run again."
+)
+@json_option
+def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> None:
+    """Create a peer's directory from an export. It belongs to a new cluster, which never talks to the old one.
+
+    DIR is FOLDER/server-GROUP-NUMBER, with the numbers of the exported peer. Import every peer of the cluster into
+    one FOLDER, the controllers (server-0-...) first. Then `shardkv up --dir FOLDER` runs them.
+
+    \b
+    Example: shardkv inspect import server-0-0.skv restored/server-0-0
+             shardkv inspect import server-1-0.skv restored/server-1-0
+             shardkv up --detach --dir restored
+    --json: one object: directory records, and cluster, the new id.
+    """
+
+    def text(found: Row) -> str:
+        if is_old_peer(directory):
+            return f"{directory}: {found['records']} records, with the right checksums. {way_on(directory)}"
+        return _verified(found)
+
+    show(ask("move" if same_cluster else "import", file, directory), as_json, text)
+
+
+def _verified(found: Row) -> str:
+    return f"{found['directory']}: {found['records']} records, verified"
+
+
+@click.command()
+@DIRECTORY
+@NEW
+@json_option
+def copy(directory: Path, new: Path, as_json: bool) -> None:
+    """Copy the directory of a stopped or running peer to NEW, without unused space, and verify the copy.
+
+    \b
+    Example: shardkv inspect copy shardkv-data/server-1-0 copies/server-1-0
+    --json: one object: directory records.
+    """
+    show(ask("copy", directory, new), as_json, _verified)
+
+
+@click.command()
+@DIRECTORY
+@NEW
+@click.option("--unsafe", is_flag=True, help="Also repair what loses data. The peer must then recover from its group.")
+@json_option
+def repair(directory: Path, new: Path, unsafe: bool, as_json: bool) -> None:
+    """Copy what is readable in a stopped peer's damaged directory to NEW. NEW/repair.json says what was done.
+
+    If something would be lost, this needs --unsafe. The peer then does not vote until its group has given it the
+    rest.
+
+    \b
+    Example: shardkv inspect repair shardkv-data/server-1-0 repaired/server-1-0
+    --json: the object in repair.json: source time_ms way term vote commit base last last_before state intent mode
+    recover_to dropped damage pages.
+    """
+
+    def text(found: Row) -> str:
+        lines = [
+            f"{new}: {found['way']}; entries up to {found['last']} of {found['last_before']}, state {found['state']}"
+        ]
+        lines += [f"  {line}" for line in found["damage"] + found["dropped"]]
+        if found["recover_to"] == [0, 0]:
+            lines.append("  the peer went back in time: it does not vote until its group has filled it")
+        elif found["recover_to"]:
+            lines.append(f"  the peer does not vote until it has the entries up to {found['recover_to']} (term, index)")
+        return "\n".join(lines)
+
+    show(ask("repair", directory, new, unsafe=unsafe), as_json, text)

@@ -1,0 +1,287 @@
+"""`shardkv inspect diff | config-history | timeline | shiviz`: the peers of a cluster side by side."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import asdict
+from itertools import pairwise
+from pathlib import Path
+
+import click
+
+from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, put_out, warn
+from shardkv.tools.cli.inspect.commands import places, show
+from shardkv.tools.inspect.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
+from shardkv.tools.inspect.reader import ask, read_each
+from shardkv.tools.inspect.timeline import (
+    Configuration,
+    PeerTrace,
+    ShardMove,
+    configurations,
+    events,
+    one_cluster,
+    read_traces,
+)
+from shardkv.tools.inspect.words import Row, clock, ranges, span
+from shardkv.tools.legacy.names import with_old_keys
+
+# --- diff ------------------------------------------------------------------------------------------------------------
+
+
+@click.command()
+@places
+@click.option("--group", "gid", type=click.IntRange(0), help="Only the peers of this group.")
+@click.option("--merge", is_flag=True, help="Also show the log that a majority of the peers has.")
+@json_option
+def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: bool) -> None:
+    """Compare the logs of a group's peers: where they agree, lack entries, or have different ones.
+
+    It is normal that a peer is behind, or has different entries which are not committed (exit code 0). A difference
+    is fatal (exit code 1) if no crash can explain it: two committed entries at one index, two entries of one term, or
+    a committed entry and one of a later term.
+
+    --merge: an entry that a majority has need not be committed. It is called committed only if a peer has stored that
+    it is.
+
+    \b
+    Example: shardkv inspect diff --group 1 shardkv-data
+    --json: one object per range: first last state terms missing compacted committed fatal why diverged; with --merge
+    also: first last term state by voters merge; last: entries copies fatal first_difference lasts.
+    """
+    merged: list[MergedRange] = []
+    copies, worst = _logs(directories, gid)
+    done = compare(
+        copies,
+        lambda found: show([with_old_keys("diff", asdict(found))], as_json, lambda _: _range_line(found)),
+        merged.append if merge else None,
+    )
+    show([{**asdict(one), "merge": True} for one in merged], as_json, _merged_line)
+    show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, copies)))
+    sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
+
+
+def _logs(directories: Sequence[Path], gid: int | None) -> tuple[list[LogCopy], int]:
+    """The logs of one group's peers, and the worst exit code of peers that cannot be read."""
+
+    def read(place: Path) -> tuple[Row, Generator[Row, None, None]]:
+        answer = ask("sketch", place)
+        return next(answer), answer
+
+    found, worst = read_each(read, directories)
+    logs = []
+    for head, answer in found:
+        if gid not in (None, head["gid"]):
+            answer.close()
+        elif head["store"] == "kvsrv":
+            warn(f"{head['directory']} belongs to a kvsrv, which has no log")
+        else:
+            logs.append((head, answer))
+    one_cluster([head for head, _ in logs], UNREACHABLE)
+    groups = sorted({head["gid"] for head, _ in logs})
+    if len(groups) > 1:
+        fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", USAGE)
+    if len(logs) < 2:
+        if worst:
+            sys.exit(worst)
+        fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", USAGE)
+    names = [head["name"] for head, _ in logs]
+    return [
+        LogCopy(head["name"] if names.count(head["name"]) == 1 else head["directory"], head, _rows(answer))
+        for head, answer in logs
+    ], worst
+
+
+def _rows(answer: Iterator[Row]) -> Iterator[SketchRow]:
+    for batch in answer:
+        yield from batch["rows"]
+
+
+def _indexes(first: int, last: int) -> str:
+    return f"{first}" if first == last else f"{first}..{last}"
+
+
+def _range_line(found: Range) -> str:
+    text = f"{_indexes(found.first, found.last):>20}  {found.state:<9} "
+    if found.state == "conflict":
+        text += "; ".join(f"{peer} term {term}" for peer, term in found.terms.items())
+        text += f"; committed at {', '.join(found.committed) or 'no peer'}"
+    else:
+        text += ", ".join(found.terms)
+    if found.missing:
+        text += f"; missing at {', '.join(found.missing)}"
+    if found.compacted:
+        text += f"; compacted at {', '.join(found.compacted)}"
+    if found.fatal:
+        text += f"; FATAL: {found.why}"
+        text += f"; diverged: {', '.join(found.diverged)}" if found.diverged else ""
+    elif found.state == "conflict":
+        text += "; an uncommitted tail, which its peer drops when it hears the leader"
+    return text
+
+
+def _merged_line(found: Row) -> str:
+    by = ", ".join(found["by"]) or "no peer"
+    text = {
+        "committed": f"committed, as stored by {by}",
+        "quorum": f"on a majority of {found['voters']} voters ({by}), but perhaps not committed",
+        "compacted": f"compacted at {by}: too few peers have it to compare",
+        "short": f"only on {by}, of {found['voters']} voters: the merged log ends before it",
+    }[found["state"]]
+    term = f"term {found['term']}" if found["term"] else ""
+    return f"{'merged ' + _indexes(found['first'], found['last']):>20}  {term} {text}"
+
+
+def _summary(done: DiffSummary, copies: Sequence[LogCopy]) -> Iterator[str]:
+    most = max(done.lasts.values())
+    for copy in copies:
+        behind = most - done.lasts[copy.label]
+        lag = f", {behind} behind the longest" if behind else ""
+        yield f"{copy.label}: compacted up to {copy.base}, committed {copy.durable}, last {done.lasts[copy.label]}{lag}"
+    for one, other in done.copies:
+        yield f"COPIES: {one} and {other} are copies of one disk: one of them replaces another peer's"
+    first = done.first_difference
+    if first is None:
+        yield "no difference"
+        return
+    yield f"the first difference is at index {first.first}: {first.state}"
+    if done.fatal:
+        yield "FATAL: the logs contradict each other, and no crash explains it"
+    else:
+        yield "nothing fatal: each difference is a peer that is behind, or an uncommitted tail"
+
+
+# --- config-history --------------------------------------------------------------------------------------------------
+
+
+def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], int]:
+    """As `read_traces`. Ends the program if no peer can be read."""
+    traces, worst = read_traces(directories)
+    if not traces:
+        sys.exit(worst)
+    return traces, worst
+
+
+@click.command(name="config-history")
+@places
+@json_option
+def config_history(directories: Sequence[Path], as_json: bool) -> None:
+    """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
+    took.
+
+    DIR is the directory of a controller, or of a cluster. The steps of the moves are in the logs of the shard groups.
+
+    \b
+    Example: shardkv inspect config-history shardkv-data
+    --json: one object per configuration: num posted_ms in_force_ms request client seq source committed groups shards
+    moves_known moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
+    """
+    traces, worst = _traces(directories)
+    if all(trace.gid for trace in traces):
+        fail("none of these peers is a controller: only group 0 has the configurations", USAGE)
+    for config in configurations(traces):
+        if as_json:
+            put_out(asdict(config))
+        else:
+            click.echo("\n".join(_config_lines(config)))
+    sys.exit(worst)
+
+
+def _config_lines(config: Configuration) -> Iterator[str]:
+    took = "not in force" if config.in_force_ms is None else f"in force {clock(config.in_force_ms)}"
+    if config.posted_ms is not None and config.in_force_ms is not None:
+        took += f" (after {span(config.in_force_ms - config.posted_ms)})"
+    sure = "" if config.committed else ", not known to be committed"
+    yield f"configuration {config.num}: posted {clock(config.posted_ms)}, {took}, from the {config.source}{sure}"
+    by = f"request {config.request}" if config.request else "no request id"
+    yield f"  by {by}" + (f", client {config.client}#{config.seq}" if config.client else "")
+    if not config.moves_known:
+        yield "  its moves are not known: the configuration before it is missing"
+    ways: dict[tuple[int, int], list[ShardMove]] = {}
+    for step in config.moves:
+        ways.setdefault((step.source, step.target), []).append(step)
+    for (source, target), steps in sorted(ways.items()):
+        names = [f"group {gid}" if gid else "no group" for gid in (source, target)]
+        yield f"  {names[0]} -> {names[1]}: shards {ranges(s.shard for s in steps)}"
+        for step in steps:
+            yield f"    shard {step.shard}: {_step_text(step, config)}"
+
+
+def _step_text(step: ShardMove, config: Configuration) -> str:
+    marks = [
+        ("posted", config.posted_ms),
+        ("frozen", step.freeze_ms),
+        ("first rows", step.copy_ms),
+        ("installed", step.install_ms),
+        ("in force", config.in_force_ms),
+        ("deleted", step.delete_ms),
+    ]
+    known = [(name, ms) for name, ms in marks if ms is not None]
+    if len(known) < 2 or (step.freeze_ms is None and step.install_ms is None):
+        return "its steps are in none of these logs"
+    # The times may be from two clocks, and a difference negative.
+    texts = [f"{name} {'+' if ms >= before else ''}{span(ms - before)}" for (_, before), (name, ms) in pairwise(known)]
+    return ", ".join(texts) + (f" ({step.rows} rows)" if step.rows is not None else "")
+
+
+# --- timeline and shiviz ---------------------------------------------------------------------------------------------
+
+
+@click.command()
+@places
+@click.option(
+    "--html", "html_file", type=click.Path(path_type=Path, dir_okay=False), help="Write the timeline to this page."
+)
+@json_option
+def timeline(directories: Sequence[Path], html_file: Path | None, as_json: bool) -> None:
+    """Show elections, configurations, starts, stops and crashes of all peers, in the order of their wall clocks.
+
+    A crash writes nothing. It is shown at the peer's last sign of life, with the time of its next start. If a clock
+    went back, or two clocks differ, the order may be wrong: this is shown too, and the exit code is 1.
+
+    \b
+    Example: shardkv inspect timeline shardkv-data --html timeline.html
+    --json: one object per event: time_ms peer gid kind term text other index until_ms boot; the last four if known.
+    """
+    traces, worst = _traces(directories)
+    found = events(traces)
+    worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
+    if html_file is not None:
+        from shardkv.tools.inspect.timeline_page import page
+
+        try:
+            html_file.write_text(page(traces, found, configurations(traces)), encoding="utf-8")
+        except OSError as error:
+            fail(f"{html_file} cannot be written: {error.strerror}", USAGE)
+        click.echo(f"{html_file}: {len(traces)} peers, {len(found)} events", err=as_json)
+    if as_json or html_file is None:
+        show((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
+    sys.exit(worst)
+
+
+def _event_line(event: Row) -> str:
+    return f"{clock(event['time_ms']):<23}  {event['peer']:<12} {event['term']:>5}  {event['kind']:<13} {event['text']}"
+
+
+@click.command(name="shiviz")
+@places
+@json_option
+def causality(directories: Sequence[Path], as_json: bool) -> None:
+    """Write a log for the viewer ShiViz, which shows what happened before what without using clocks.
+
+    The first line is the regular expression that ShiViz needs for the rest. Paste all of it there.
+
+    \b
+    Example: shardkv inspect shiviz shardkv-data > cluster.log
+    --json: one object per event: host clock {host: count} event.
+    """
+    from shardkv.tools.inspect.shiviz import graph, ordered, shiviz
+
+    traces, worst = _traces(directories)
+    if as_json:
+        for event in ordered(graph(traces)):
+            put_out({"host": event.host, "clock": event.clock, "event": event.text})
+    else:
+        for line in shiviz(traces):
+            click.echo(line)
+    sys.exit(worst)

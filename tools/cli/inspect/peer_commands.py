@@ -1,0 +1,258 @@
+"""`shardkv inspect info | verify | log | follow`: a peer as a whole, and its log."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, get_args
+
+import click
+
+from shardkv.protocol import Command
+from shardkv.raftlog.types import EntryKind
+from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, json_option, put_out, put_table, warn
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, places
+from shardkv.tools.cli.legacy import FIRST, log_options
+from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each, verify_places
+from shardkv.tools.inspect.words import Row
+
+KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
+"""The kinds of entries, and of the commands in them."""
+FORMS = ("table", "jsonl", "json", "diag")
+
+
+@contextmanager
+def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
+    """Shows what is done, and of how much. Nothing is shown if standard error is not a terminal. Print nothing
+    meanwhile."""
+    if not sys.stderr.isatty():
+        yield lambda done, total: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        TextColumn("{task.completed}/{task.total}"),
+        TimeRemainingColumn(),
+    )
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
+        task = progress.add_task(what, total=None)
+        yield lambda done, total: progress.update(task, completed=done, total=total)
+
+
+# --- the peer as a whole ---------------------------------------------------------------------------------------------
+
+
+@click.command()
+@places
+@json_option
+def info(directories: list[Path], as_json: bool) -> None:
+    """Show who a peer is and where it stands: term, vote, positions in its log, configuration or shards, sizes.
+
+    \b
+    Example: shardkv inspect info shardkv-data/server-0-0
+    --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
+    vote mode recover_to highest hard_copies commit base first last applied membership learners intent slot state_hash
+    state_hash_now without_state config config_committed shards records records_wrong checksums and, of log and state,
+    _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers. Exit code 1 if a record is damaged, or if state/
+    cannot be used (without_state says why).
+    """
+    found, worst = read_each(peer_info, directories)
+    for peer in found:
+        (put_out if as_json else _print_info)(peer)
+        worst = max(worst, NEGATIVE if peer["records_wrong"] or peer["without_state"] else 0)
+    sys.exit(worst)
+
+
+def _print_info(found: Row) -> None:
+    from rich.table import Table
+
+    table = Table(title=found["name"], show_header=False, title_justify="left")
+    for key, value in found.items():
+        if value is None:
+            continue
+        if key == "shards":
+            value = "\n".join(f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value)
+        elif key in ("config", "config_committed"):
+            following = "" if value["next"] is None else f", changing to {value['next']}"
+            value = f"{value['num']}{following}\n{value['json']}"
+        elif key == "records_wrong":
+            value = "\n".join(value) or "none"
+        table.add_row(key, str(value))
+    put_table(table)
+
+
+@click.command()
+@places
+@json_option
+def verify(directories: list[Path], as_json: bool) -> None:
+    """Check every page and record, compare log and state, and compare the peers of each group.
+
+    \b
+    Example: shardkv inspect verify shardkv-data
+    --json: one object {place: [finding ...]}. All lists are empty if everything is fine.
+    """
+    with progress_bar("records") as progress:
+        found = list(verify_places(directories, progress))
+    if as_json:
+        put_out({one["place"]: one["findings"] for one in found})
+    else:
+        for one in found:
+            for finding in one["findings"] or ["fine"]:
+                click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
+    opened = all(one["opened"] for one in found)
+    sys.exit((NEGATIVE if any(one["findings"] for one in found) else 0) if opened else UNREACHABLE)
+
+
+# --- log -------------------------------------------------------------------------------------------------------------
+
+
+class _Time(click.ParamType[int]):
+    """A time in ISO 8601 (UTC if it names no zone) or in seconds since 1970. It becomes ms since 1970."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """See `click.ParamType`."""
+        try:
+            return round(float(value) * 1000)
+        except (ValueError, OverflowError):
+            pass
+        try:
+            moment = datetime.fromisoformat(value)
+        except ValueError:
+            self.fail(f"{value!r} is neither ISO 8601 (2026-01-31T12:00:00) nor seconds since 1970", param, ctx)
+        return round((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
+
+
+def _session(context: click.Context, parameter: click.Parameter, value: str | None) -> list[int] | None:
+    if value is None:
+        return None
+    client, _, seq = value.partition("#")
+    try:
+        return [int(client, 16), *([int(seq)] if seq else [])]
+    except ValueError as error:
+        raise click.BadParameter(f"{value!r} is not CLIENT or CLIENT#SEQ, with the client in hex") from error
+
+
+@click.command()
+@DIRECTORY
+@click.option("--from", "first", default=0, type=click.IntRange(0), help="From this index on.")
+@FIRST
+@click.option("--to", "last", type=click.IntRange(0), help="Up to this index.")
+@click.option("--last", "--tail", "tail", type=click.IntRange(0), metavar="N", help="Only the last N entries.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
+@click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with a command of this kind.")
+@click.option("--term", type=click.IntRange(0), help="Only of this term.")
+@click.option("--since", "since_ms", type=_Time(), help="Not before this time: ISO 8601 or seconds since 1970.")
+@click.option("--until", "until_ms", type=_Time(), help="Not after this time.")
+@click.option("--key", help="Only with an operation on this key.")
+@SHARD
+@click.option("--session", callback=_session, help="Only with an operation of this client (hex), or CLIENT#SEQ.")
+@click.option(
+    "--machine",
+    metavar="MODULE:CLASS",
+    help="For a state machine of your own: its `describe(command)` shows the commands.",
+)
+@HEX
+@click.option("--raw", is_flag=True, help="Show the data of the entries in hex, not decoded.")
+@click.option("--redact", is_flag=True, help="Show a salted hash instead of each key and value.")
+@click.option("--count", is_flag=True, help="Only count the entries, by kind.")
+@click.option("--format", "form", type=click.Choice(FORMS), default="table", help="The output.  [default: table]")
+@click.option("--json", "as_json", is_flag=True, help="The same as --format jsonl.")
+def log(
+    directory: Path, key: str | None, in_hex: bool, redact: bool, count: bool, form: str, as_json: bool, **rest: Any
+) -> None:
+    """Show a peer's log, entry by entry.
+
+    Only entries that meet all the given conditions are shown. --last and --limit count these. Times are UTC.
+
+    \b
+    Examples: shardkv inspect log shardkv-data/server-1-0 --last 20
+              shardkv inspect log shardkv-data/server-1-0 --from 100 --to 120
+              shardkv inspect log shardkv-data/server-1-0 --key color --since 2026-01-31T12:00:00
+    --json: one object per line: peer index term kind time_ms bytes and operations [{client seq command shard key
+    ...}] | leader boot | voters learners level | data (with --raw). With --count: one object {kind: number}.
+    --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
+    """
+    if redact and (in_hex or rest["raw"] or form == "diag"):
+        raise click.UsageError("--redact does not go with --hex, --raw and --format diag")
+    if rest["machine"] is not None and (is_address(directory) or ":" not in rest["machine"]):
+        raise click.UsageError("--machine is MODULE:CLASS, and needs the peer's directory")
+    wanted = {"key": None if key is None else key_hex(key, in_hex), "in_hex": in_hex, **log_options(rest)}
+    wanted["salt"] = os.urandom(16).hex() if redact else None
+    form = "jsonl" if as_json and form == "table" else form
+    counts: Counter[str] = Counter()
+    shown = sys.stdout.isatty() and not count  # then a bar would be in the way
+    with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
+        blocks = log_lines(directory, "count" if count else form, **wanted)
+        _write((_counted(block, counts, progress) for block in blocks), "count" if count else form)
+    if count and form in ("json", "jsonl"):
+        put_out(counts)
+    elif count:
+        click.echo(", ".join(f"{number} {kind}" for kind, number in sorted(counts.items())) or "0")
+    elif not counts:
+        warn("the log has no such entry")
+
+
+def _counted(block: Row, counts: Counter[str], progress: Callable[[int, int], None]) -> str:
+    counts.update(block["counts"])
+    progress(block["through"] - block["first"] + 1, block["last"] - block["first"] + 1)
+    return str(block["text"])
+
+
+def _write(blocks: Iterable[str], form: str) -> None:
+    """Write the lines to standard output. With the form "json" they are one array, also if the log ends with an
+    error."""
+    written = False
+    if form == "json":
+        click.echo("[")
+    try:
+        separator = ",\n" if form == "json" else "\n"
+        for text in blocks:
+            if text:
+                sys.stdout.write((separator if written else "") + text.replace("\n", separator))
+                written = True
+    finally:
+        if written or form == "json":
+            click.echo("")
+        if form == "json":
+            click.echo("]")
+
+
+# --- follow ----------------------------------------------------------------------------------------------------------
+
+
+@click.command()
+@DIRECTORY
+@click.option("--from", "first", type=click.IntRange(0), help="Begin with this index.  [default: only new entries]")
+@json_option
+def follow(directory: Path, first: int | None, as_json: bool) -> None:
+    """Show new entries of a running peer's log, until Ctrl-C. An entry that replaces another one is marked with ~.
+
+    \b
+    Example: shardkv inspect follow shardkv-data/server-1-0
+    --json: one object per line, as of `log`, with again; or event (following truncated compacted stopped started),
+    from, to.
+    """
+    from shardkv.tools.inspect.log import entry_line
+
+    try:
+        for row in ask("follow", directory, first=first):
+            if row.get("event") == "idle":
+                continue
+            if as_json:
+                put_out(row)
+            elif "event" in row:
+                click.echo("-- " + " ".join(f"{k} {v}" if k != "event" else v for k, v in row.items()))
+            else:
+                click.echo(("~" if row.pop("again") else " ") + entry_line(row))
+    except KeyboardInterrupt:
+        sys.exit(0)

@@ -1,0 +1,318 @@
+"""`shardkv inspect get | scan | sessions | history | replay`: a peer's state, now and at other indexes of its log."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+from shardkv.config import MAX_SHARDS
+from shardkv.tools.cli.common import NEGATIVE, json_option
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
+from shardkv.tools.cli.legacy import RenamedOption
+from shardkv.tools.inspect.reader import ask
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock
+from shardkv.tools.legacy.names import with_old_keys
+
+SHORT = 64
+"""The most characters of a value in a line of several values."""
+
+SHARDS = click.option(
+    "--shards",
+    type=click.IntRange(1, MAX_SHARDS),
+    help="The cluster's number of shards, if the state does not say it yet.",
+)
+THROUGH_LOG = click.option(
+    "--through-log", is_flag=True, help="Apply the committed rest of the log, in memory. Nothing is written."
+)
+EXPORT = click.option(
+    "--export",
+    cls=RenamedOption,
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Start from the state in this export (`inspect export`) of a peer of the group.",
+)
+
+
+def at_line(row: Row) -> str:
+    """The first line of an answer: which state it shows."""
+    if row["at"] is None:
+        return "the present state"
+    (term, index), stored = row["at"], row["stored"]
+    if not row["through_log"]:
+        return f"at index {index}, term {term}"
+    return f"at index {index}, term {term}: the stored state of index {stored[1]}, and the log up to its commit"
+
+
+def _short(value: Any) -> str:
+    text = value if isinstance(value, str) else json.dumps(value)
+    return text if len(text) <= SHORT else f"{text[:SHORT]}..."
+
+
+# --- get and scan ----------------------------------------------------------------------------------------------------
+
+
+@click.command()
+@DIRECTORY
+@click.argument("key", metavar="KEY")
+@HEX
+@THROUGH_LOG
+@SHARDS
+@json_option
+def get(directory: Path, key: str, in_hex: bool, as_json: bool, **options: Any) -> None:
+    """Show a key in a peer's state: value, version, shard, and whether this group serves the shard.
+
+    The state on disk is older than the log, because it is written from time to time. --through-log also applies the
+    rest of what is committed, as a restarted peer does.
+
+    \b
+    Example: shardkv inspect get shardkv-data/server-1-0 greeting --through-log
+    --json: one object: peer at [term, index] through_log stored [term, index] key shard state num gid found version
+    bytes value. If it is not found: version 0, value null. gid: the group that its shard was given to.
+    """
+    answer = ask("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
+    show(answer, as_json, lambda row: f"{at_line(row)}\n{key_text(row)}")
+
+
+def key_line(row: Row) -> str:
+    """A key without its value."""
+    where = f"shard {row['shard']}, {row['state']} at num {row['num']}"
+    if row["gid"] is not None:
+        where += f", given to group {row['gid']}"
+    if not row["found"]:
+        return f"{row['key']}: no such key here ({where})"
+    return f"{row['key']}: version {row['version']}, {row['bytes']} bytes ({where})"
+
+
+def key_text(row: Row) -> str:
+    """A key, and its complete value on the next line if it is there."""
+    value = row["value"] if isinstance(row["value"], str) else json.dumps(row["value"])
+    return f"{key_line(row)}\n{value}" if row["found"] else key_line(row)
+
+
+@click.command()
+@DIRECTORY
+@click.option("--prefix", default="", help="Only keys that begin with this.")
+@click.option("--start", default="", help="Only this key and those after it.")
+@click.option("--stop", help="Only keys before this one.")
+@LIMIT
+@SHARD
+@HEX
+@THROUGH_LOG
+@SHARDS
+@json_option
+def scan(
+    directory: Path, prefix: str, start: str, stop: str | None, in_hex: bool, as_json: bool, **options: Any
+) -> None:
+    """List the keys and values in a peer's state, in order of the keys.
+
+    Rows of shards that are frozen or just arriving are marked: clients get no answers from them.
+
+    \b
+    Example: shardkv inspect scan shardkv-data/server-1-0 --prefix user/ --limit 20
+    --json: one object per line: first peer at through_log stored, as of `get`; then the rows: key shard state version
+    bytes value; last shown next: the first key (hex) that the limit left out, or null.
+    """
+    options |= {"prefix": key_hex(prefix, in_hex), "start": key_hex(start, in_hex)}
+    options["stop"] = None if stop is None else key_hex(stop, in_hex)
+    show(ask("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
+
+
+def row_line(row: Row, complete: bool) -> str:
+    """One object of `scan`. `complete`: values are not cut."""
+    if "at" in row:
+        return at_line(row)
+    if "shown" in row:
+        return f"{row['shown']} rows" + ("" if row["next"] is None else ", and more: --limit")
+    state = "" if row["state"] == "serving" else f" [{row['state']}]"
+    value = row["value"] if complete else _short(row["value"])
+    return f"{row['key']}  shard {row['shard']}{state}, version {row['version']}, {row['bytes']} bytes  {value}"
+
+
+# --- sessions --------------------------------------------------------------------------------------------------------
+
+
+def _client(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    if len(value) > CLIENT_DIGITS or not set(value.lower()) <= set("0123456789abcdef"):
+        raise click.BadParameter(f"a client has up to {CLIENT_DIGITS} hex digits, as `inspect log` shows it")
+    return value.lower()
+
+
+@click.command()
+@DIRECTORY
+@SHARD
+@click.option("--client", default="", callback=_client, help="Only clients whose number, in hex, begins with this.")
+@LIMIT
+@THROUGH_LOG
+@SHARDS
+@json_option
+def sessions(directory: Path, as_json: bool, **options: Any) -> None:
+    """List the clients' sessions in a peer's state, with the replies that are kept for repeated requests.
+
+    \b
+    Example: shardkv inspect sessions shardkv-data/server-1-0 --shard 3
+    --json: one object per line: first peer at through_log stored, as of `get`; then for each shard: shard state num
+    gid tick horizon sessions, followed by its sessions: shard client last_tick acked_below horizon replies
+    [{seq code fields tick}]; last shown more.
+    """
+    show(ask("sessions", directory, **options), as_json, _session_line)
+
+
+def _session_line(row: Row) -> str:
+    if "at" in row:
+        return at_line(row)
+    if "shown" in row:
+        return f"{row['shown']} sessions" + (", and more: --limit" if row["more"] else "")
+    if "client" not in row:
+        head = f"shard {row['shard']} ({row['state']}, num {row['num']})"
+        return f"{head}: tick {row['tick']}, horizon {row['horizon']}, {row['sessions']} sessions"
+    replies = ", ".join(f"#{reply['seq']} {_reply_text(reply)}" for reply in row["replies"])
+    return (
+        f"  {row['client']}: last tick {row['last_tick']}, acked below {row['acked_below']}, "
+        f"horizon {row['horizon']}; replies: {replies or 'none'}"
+    )
+
+
+def _reply_text(reply: Row) -> str:
+    text = " ".join([reply["code"], *map(str, reply["fields"])])
+    return text if reply["tick"] is None else f"{text} (tick {reply['tick']})"
+
+
+# --- history ---------------------------------------------------------------------------------------------------------
+
+_NOT_FIELDS = frozenset(
+    ("index", "term", "time_ms", "committed", "applied", "client", "seq", "command", "shard", "key", "outcome")
+)
+"""The keys of an operation that are not fields of its command, or are the same in each line."""
+
+
+@click.command()
+@DIRECTORY
+@click.argument("key", metavar="KEY")
+@EXPORT
+@HEX
+@SHARDS
+@json_option
+def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards: int | None, as_json: bool) -> None:
+    """Show what happened to a key: all log entries for it, what each of them did, and the stored value.
+
+    It also shows the moves of the key's shard. What an entry did is found by applying the log from its beginning, or
+    from the state in --export. If the beginning is compacted and there is no export, this is only known for the
+    entries after the stored state, and for those whose reply a session remembers. For entries that are not
+    committed, it shows what they would do.
+
+    \b
+    Example: shardkv inspect history shardkv-data/server-1-0 greeting
+    --json: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
+    state that the log was applied to); then for each operation: index term time_ms committed applied client seq
+    command and its fields, outcome: null if it is not known, or effect (applied none duplicate refused, null if not
+    known) code fields tick version_after told_by (replay session); last present: as of `get`.
+    """
+    options = {"key": key_hex(key, in_hex), "export": _path(export), "shards": shards, "in_hex": in_hex}
+    show((with_old_keys("history", row) for row in ask("history", directory, **options)), as_json, _history_line)
+
+
+def _path(path: Path | None) -> str | None:
+    return None if path is None else str(path)
+
+
+def _history_line(row: Row) -> str:
+    if "at" in row:
+        entries = f"entries {row['first']}..{row['last']}, committed up to {row['commit']}"
+        return f"{at_line(row)}\n{row['key']}, shard {row['shard']}: {entries}, applied to {row['start']}"
+    if "present" in row:
+        return f"stored: {key_line(row['present'])}"
+    client = f" [{row['client'][:6]}#{row['seq']}]" if "client" in row else ""
+    shown = {name: value for name, value in row.items() if name not in _NOT_FIELDS and value is not None}
+    fields = " ".join(f"{name}={_short(value)}" for name, value in shown.items())
+    where = "" if row["committed"] else " [not committed]"
+    head = f"{row['index']:>8} {row['term']:>5}  {clock(row['time_ms'])}  {row['command']}{client} {fields}"
+    return f"{head}{where} -> {_outcome_text(row['outcome'])}"
+
+
+def _outcome_text(outcome: Row | None) -> str:
+    if outcome is None:
+        return "not known"
+    text = _reply_text(outcome)
+    if outcome["told_by"] == "session":
+        return f"{text}, as its session remembers"
+    version = "" if outcome["version_after"] is None else f", then version {outcome['version_after']}"
+    return f"{outcome['effect']}: {text}{version}"
+
+
+# --- replay ----------------------------------------------------------------------------------------------------------
+
+
+def _index(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    if value not in ("applied", "commit") and not (value.isascii() and value.isdecimal() and len(value) < 20):
+        raise click.BadParameter("give an index, or one of the words applied and commit")
+    return value
+
+
+@click.command()
+@DIRECTORY
+@click.option("--to-index", "to", required=True, callback=_index, help="An index, or: applied, commit.")
+@EXPORT
+@click.option("--uncommitted", is_flag=True, help="Allow an index after the durable commit.")
+@click.option("--key", help="Also show this key, as `get`.")
+@click.option("--scan", "scanned", is_flag=True, help="Also show the rows, as `scan`.")
+@click.option("--prefix", default="", help="With --scan: only keys that begin with this.")
+@LIMIT
+@HEX
+@SHARDS
+@json_option
+def replay(
+    directory: Path,
+    export: Path | None,
+    key: str | None,
+    scanned: bool,
+    prefix: str,
+    in_hex: bool,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Show a peer's state at an index of its log, by applying the log again.
+
+    The log is applied from its beginning, or to the state in --export. If the beginning is compacted, an export that
+    the peer has kept is used, or the stored state. At the index of the stored state, the two states are compared row
+    by row. If they differ, the exit code is 1. If the index cannot be reached, it is 3.
+
+    \b
+    Example: shardkv inspect replay shardkv-data/server-1-0 --to-index applied
+    --json: one object per line: peer at [term, index] start (the state that the log was applied to) entries committed
+    state_hash rows size sessions shards [[shard state num gid rows size sessions tick]] stored [term, index]
+    stored_hash compared (nothing hash rows) findings [text]; with --key: one as of `get`; with --scan: rows and the
+    end, as of `scan`.
+    """
+    options["key"] = None if key is None else key_hex(key, in_hex)
+    options["prefix"] = key_hex(prefix, in_hex) if scanned else None
+    summary, *rows = ask("replay", directory, export=_path(export), in_hex=in_hex, **options)
+    show([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
+    sys.exit(NEGATIVE if summary["findings"] else 0)
+
+
+def _replay_text(row: Row, complete: bool) -> str:
+    if "findings" not in row:
+        return key_text(row) if "found" in row else row_line(row, complete)
+    term, index = row["at"]
+    sure = "" if row["committed"] else ", NOT COMMITTED: it may never take effect"
+    lines = [f"at index {index}, term {term}: {row['entries']} entries applied to {row['start']}{sure}"]
+    lines.append(
+        f"state hash {row['state_hash']}, {row['rows']} rows of {row['size']} bytes, {row['sessions']} sessions"
+    )
+    for shard, state, num, gid, rows, size, count, tick in row["shards"]:
+        if state == "absent":
+            continue
+        given = "" if gid is None else f", given to group {gid}"
+        held = f"{rows} rows of {size} bytes, {count} sessions, tick {tick}"
+        lines.append(f"  shard {shard}: {state} at num {num}{given}; {held}")
+    stored = f"the stored state of index {row['stored'][1]}"
+    if row["compared"] == "nothing":
+        lines.append(f"not compared with {stored}")
+    else:
+        how = "by its hash" if row["compared"] == "hash" else "row by row"
+        lines.append(f"compared with {stored}, {how}: {'it differs' if row['findings'] else 'equal'}")
+    return "\n".join([*lines, *(f"FINDING: {finding}" for finding in row["findings"])])

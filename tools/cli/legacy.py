@@ -1,0 +1,102 @@
+"""Old options and commands of `shardkv`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from copy import copy
+from typing import Any
+
+import click
+
+from shardkv.tools.cli.common import UNREACHABLE, Commands, fail
+
+# --- options ---------------------------------------------------------------------------------------------------------
+
+OPTIONS = {"--keep-exports": "--retain-bases", "--export": "--base"}
+"""Today's names, and the old ones."""
+
+
+class RenamedOption(click.Option):
+    """An option that also takes its old name. Help and errors show only today's."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._shown = copy(self)
+        self.opts = [*self.opts, OPTIONS[self.opts[0]]]
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        """See `click.Option`."""
+        return click.Option.get_help_record(self._shown, ctx)
+
+    def get_error_hint(self, ctx: click.Context | None) -> str:
+        """See `click.Option`."""
+        return click.Option.get_error_hint(self._shown, ctx)
+
+
+FIRST = click.option("--first", "old_first", type=click.IntRange(0), hidden=True)
+"""Of `inspect log`, which passes its options to `log_options`."""
+
+
+def log_options(options: dict[str, Any]) -> dict[str, Any]:
+    """The options of `inspect log` in today's form. `--last` was an index, and is a number of entries since 68f5d17. It is an
+    index in the calls that this release refused: with `--first`, and `--last 0`."""
+    found = dict(options)
+    first = found.pop("old_first")
+    if first is not None:
+        found["first"] = first
+    if found["tail"] == 0 or (first is not None and found["tail"] is not None):
+        found["last"], found["tail"] = found["tail"], None
+    return found
+
+
+# --- commands --------------------------------------------------------------------------------------------------------
+
+BUGS = {
+    "image-keeps-a-conflicting-log": "snapshot-keeps-a-conflicting-log",
+    "purge-past-the-durable-applied": "compaction-past-the-durable-applied",
+    "purge-without-its-base": "compaction-without-its-base",
+}
+"""The old names of planted bugs, and today's."""
+
+TARGETS = ("store", "peer")
+"""What `shardkv powercut` recorded."""
+
+
+class WithOldCommands(Commands):
+    """Also has `mutants`, `scenarios` and `powercut store|peer`. They test shardkv itself, so their code is in `tests/`."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """See `click.Group`."""
+        name, *words = args
+        found = words if name in ("mutants", "scenarios") else _old_powercut(words) if name == "powercut" else None
+        if found is None:
+            return super().resolve_command(ctx, args)
+        return name, click.Command(name, callback=lambda: _run_tests(name, found)), []
+
+
+def _old_powercut(words: list[str]) -> list[str] | None:
+    """The words for `tests.powercut`, if these are a call of the old command. Without any words it is today's."""
+    values = ("--seed", "--states", "--jobs", "--plant", "--keep", "--recording", "--state")
+    targets = click.Argument(["targets"], nargs=-1, type=click.Choice(TARGETS))
+    parameters = [targets, click.Option(["--json"], is_flag=True), *(click.Option([name]) for name in values)]
+    try:
+        given = click.Command("powercut", params=parameters, add_help_option=False).make_context("", list(words)).params
+    except click.UsageError:
+        return None
+    if given["targets"] or given["plant"] or given["recording"]:
+        return words
+    return [*TARGETS, *words] if words else None
+
+
+def _run_tests(name: str, words: list[str]) -> None:
+    """Become the program of that name in `tests/`."""
+    from shardkv.tools.cluster.fork_server import ROOT, child_environment
+
+    if not (ROOT / "tests" / name / "__main__.py").exists():
+        fail(f"this command tests shardkv itself: run `python -m tests.{name}` in a checkout of it", UNREACHABLE)
+    renamed = [option + equals + BUGS.get(value, value) for option, equals, value in (w.rpartition("=") for w in words)]
+    # With -P, a folder `tests` in the working directory cannot hide ours.
+    os.execve(sys.executable, [sys.executable, "-P", "-m", f"tests.{name}", *renamed], child_environment())

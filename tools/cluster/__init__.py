@@ -1,0 +1,24 @@
+"""Clusters of real processes: their files, their peers, and calls about them.
+
+toml_file, settings       the settings files of peers and clusters
+fork_server, processes    start peers, find them again, send them signals
+peer_calls                calls about peers: their state, the leader of a group
+folder_source             fill a new cluster with the keys of a folder
+local                     `LocalCluster`: start, stop and change a cluster on this machine
+replacement               give a peer a new disk
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from shardkv.tools.cluster.local import Layout as Layout
+
+
+def __getattr__(name: str) -> Any:
+    """`Layout` is public under this name. It is loaded late: a peer needs only the settings."""
+    if name != "Layout":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module("shardkv.tools.cluster.local").Layout

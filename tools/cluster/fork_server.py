@@ -1,0 +1,218 @@
+"""Starts Python programs quickly: one process loads them once, and forks for each start.
+
+To load the program of a peer takes a third of a second of processor time, and to fork some milliseconds. The launcher
+of peers uses this, and whoever asks several questions about disks.
+
+`fork_server()` is this process's `ForkServer`. For each start, it sends a message over a socket, with the descriptors
+that the program gets. The server ends when the socket closes; the programs keep running.
+
+    python -m shardkv.tools.cluster.fork_server DESCRIPTOR
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+import shardkv
+
+ROOT = Path(shardkv.__file__).resolve().parent.parent
+"""The folder from which `shardkv` is imported: the checkout or site-packages."""
+MESSAGE_BYTES = 64 << 10
+NAME_BYTES = 15
+"""Linux keeps this much of a process's name."""
+KEPT = 100
+"""The number that the descriptor `keep` has in the program."""
+
+
+def child_environment() -> dict[str, str]:
+    """The environment of a peer: this one, with this source tree first on the path."""
+    paths = [str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
+
+
+class Start(NamedTuple):
+    """What to start. The modules are loaded in this order, and the `main` of the last one is called with the words. If
+    it has a function `prepare`, this is called before the fork, to load what these words need. A program with a `name`
+    gets a session of its own."""
+
+    modules: Sequence[str]
+    words: Sequence[str] = ()
+    name: str = ""
+    environment: Mapping[str, str | None] = {}
+    """The variables that are different now; None for those that are gone."""
+
+
+class ForkServer:
+    """The process that forks."""
+
+    def __init__(self) -> None:
+        self.owner = os.getpid()
+        self.environment = child_environment()
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "shardkv.tools.cluster.fork_server", str(theirs.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                pass_fds=(theirs.fileno(),),
+                env=self.environment,
+            )
+
+    def is_usable(self) -> bool:
+        """Whether it runs, belongs to this process, and finds the same modules as a new one."""
+        path = child_environment()["PYTHONPATH"]
+        return self.owner == os.getpid() and path == self.environment["PYTHONPATH"] and self._process.poll() is None
+
+    def close(self) -> None:
+        """End it."""
+        self._socket.close()
+        if self.owner == os.getpid():
+            self._process.kill()
+            self._process.wait()
+
+    def load(self, *modules: str) -> BinaryIO:
+        """Load modules for later starts. The result becomes readable when they are loaded."""
+        return self._send(Start(modules), [])
+
+    def start(
+        self,
+        start: Start,
+        out: int,
+        complaints: int,
+        *,
+        keep: int | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> BinaryIO:
+        """Start a program with these descriptors as standard output and standard error. `keep` is one more, see
+        `KEPT`. The `environment` of the program is by default the present one.
+
+        From the result, the process id can be read at once if the program has a name, and otherwise its exit code
+        when it has ended. If nothing can be read, the server has ended.
+        """
+        now = child_environment() if environment is None else environment
+        names = [name for name in {**self.environment, **now} if self.environment.get(name) != now.get(name)]
+        start = start._replace(environment={name: now.get(name) for name in names})
+        folder = os.open(".", os.O_PATH)
+        try:
+            return self._send(start, [folder, out, complaints, *([] if keep is None else [keep])])
+        finally:
+            os.close(folder)
+
+    def _send(self, start: Start, descriptors: list[int]) -> BinaryIO:
+        answer, theirs = os.pipe()
+        with suppress(OSError):  # it has ended: there is nothing to read
+            socket.send_fds(self._socket, [json.dumps(start).encode()], [theirs, *descriptors])
+        os.close(theirs)
+        return os.fdopen(answer, "rb")
+
+
+_server: ForkServer | None = None
+
+
+def fork_server() -> ForkServer:
+    """The fork server of this process. The first call starts it, and it ends with this process."""
+    global _server
+    if _server is None or not _server.is_usable():
+        _end()
+        _server = ForkServer()
+    return _server
+
+
+@atexit.register
+def _end() -> None:
+    if _server is not None:
+        _server.close()
+
+
+# --- the server ------------------------------------------------------------------------------------------------------
+
+
+def main() -> int:
+    """Fork for each message until the socket closes. Each fork then runs its program."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the programs
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how they ended
+    with socket.socket(fileno=int(sys.argv[1])) as launcher:
+        while True:
+            message, descriptors, _, _ = socket.recv_fds(launcher, MESSAGE_BYTES, 5)
+            if not message:
+                return 0
+            start = Start(*json.loads(message))
+            known = len(sys.modules)
+            for module in start.modules:
+                import_module(module)
+            if prepare := getattr(sys.modules[start.modules[-1]], "prepare", None):
+                prepare(start.words)
+            if len(sys.modules) > known:
+                gc.collect()
+                gc.freeze()  # the garbage collector leaves these objects alone, so all forks share their memory
+            answer, *given = descriptors
+            if given and os.fork() == 0:
+                break
+            for descriptor in descriptors:
+                os.close(descriptor)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    if start.name:
+        os.write(answer, str(os.getpid()).encode())
+        os.close(answer)
+        _detach(start.name)
+    else:
+        _tell_end(answer, given)
+    return _run(start, given)
+
+
+def _detach(name: str) -> None:
+    """Give this process its own session and its name."""
+    os.setsid()
+    with suppress(OSError):
+        Path("/proc/self/comm").write_text(name[:NAME_BYTES], encoding="ascii")
+
+
+def _tell_end(answer: int, given: list[int]) -> None:
+    """Fork once more. This process waits for the other one, and writes its exit code."""
+    if (pid := os.fork()) == 0:
+        os.close(answer)
+        return
+    for descriptor in given:
+        os.close(descriptor)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    _, status = os.waitpid(pid, 0)
+    os.write(answer, str(os.waitstatus_to_exitcode(status)).encode())
+    os._exit(0)
+
+
+def _run(start: Start, given: list[int]) -> int:
+    folder, out, complaints, *kept = given
+    os.fchdir(folder)
+    os.dup2(out, 1)
+    os.dup2(complaints, 2)
+    for descriptor in kept:
+        os.dup2(descriptor, KEPT)
+    for descriptor in given:
+        os.close(descriptor)
+    for name, value in start.environment.items():
+        if value is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = value
+    code: int = import_module(start.modules[-1]).main(list(start.words))
+    if not start.name:
+        sys.stdout.flush()
+        os._exit(code)  # the usual end of Python takes as long as a short program
+    return code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,792 @@
+"""A whole cluster on this machine, in one directory: `LocalCluster`.
+
+    cluster.toml              what the cluster consists of (`shardkv.tools.cluster.settings`)
+    server-1-0.toml           the settings of a peer, written again by every `up`
+    server-1-0/               the data of this peer
+    logs/server-1-0.jsonl     its events since it was created
+    run/server-1-0.pid        locked by its process (`shardkv.tools.cluster.processes`)
+    lock                      locked by the command that starts or stops something
+
+**The rule**: everything can be repeated. If a method is cancelled, or the process is killed, the cluster stays as it
+is at that moment; call the method again. (A cancelled `up` first ends the peers that it started.) Methods that start
+or stop something take the lock of the directory, so two commands do not undo each other's work.
+
+If `shardkv init` made the cluster, its peers are run by `shardkv serve`, perhaps on other machines. Then this class
+can only ask them for their state, and to end.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import time
+from abc import ABCMeta
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+import trio
+
+import shardkv
+from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.net.base import Denied, RpcClient
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.store.directory import sync_directory
+from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
+from shardkv.tools.cluster.fork_server import fork_server
+from shardkv.tools.cluster.peer_calls import (
+    controller_client,
+    group_levels,
+    leader_among,
+    network,
+    peer_status,
+    peer_statuses,
+    shut_down,
+)
+from shardkv.tools.cluster.processes import (
+    MODULES,
+    LockHeld,
+    PeerProcess,
+    ProcessError,
+    free_ports,
+    last_error,
+    take_lock,
+)
+from shardkv.tools.cluster.settings import (
+    MAX_GROUP_PEERS,
+    GroupSpec,
+    Manifest,
+    PeerSettings,
+    need_manifest,
+    new_cluster_id,
+    read_manifest,
+    share_token,
+    split_name,
+    write_manifest,
+)
+from shardkv.tools.legacy.names import layout_fields, with_old_members
+from shardkv.tools.serve import data_lost_text, has_data
+
+if TYPE_CHECKING:
+    from shardkv.tools.cluster.folder_source import FolderSource
+
+T = TypeVar("T")
+
+
+# --- what a new cluster consists of ----------------------------------------------------------------------------------
+
+
+MAX_GROUPS = 1000
+"""The most shard groups that `up` creates at once."""
+
+
+class ClusterError(Exception):
+    """The cluster is not in the state that this command needs. The text is one line for the user."""
+
+
+class WrongCall(ClusterError):
+    """The command itself is wrong: for example, there is no such peer."""
+
+
+@with_old_members
+@dataclass(frozen=True)
+class Layout:
+    """What a new cluster consists of: `ctrl_peers` controllers, and `groups` shard groups of `replicas` peers.
+
+    With `join`, all groups share the shards from the beginning. Otherwise group 1 owns all, and the others wait. Each
+    peer keeps `keep_exports` exports. `redis` is the first port for Redis' clients, 0 for none. (An existing cluster can
+    get one later.) With a `source`, the cluster begins with its keys.
+    """
+
+    ctrl_peers: int = 3
+    groups: int = 2
+    replicas: int = 3
+    store: str = "kvraft"
+    shards: int = 12
+    join: bool = True
+    lease_reads: bool = False
+    keep_exports: int = 0
+    redis: int = 0
+    source: FolderSource | None = None
+
+    def __post_init__(self) -> None:
+        for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
+            if not 1 <= getattr(self, name) <= most:
+                raise WrongCall(f"--{name.replace('_', '-')} {getattr(self, name)}: it must be 1..{most}")
+        if self.store == "kvsrv" and self.ctrl_peers != 1:
+            raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
+
+    def local_manifest(self) -> Manifest:
+        """The manifest of a new cluster with free ports of this machine. Nothing is created yet."""
+        sizes = {0: self.ctrl_peers, **dict.fromkeys(range(1, self.groups + 1), self.replicas)}
+        ports = iter(free_ports(sum(sizes.values())))
+        groups = {
+            gid: GroupSpec.fresh(tuple(f"127.0.0.1:{next(ports)}" for _ in range(size))) for gid, size in sizes.items()
+        }
+        return Manifest(
+            new_cluster_id(),
+            groups,
+            self.shards,
+            self.store,
+            join=self.join,
+            lease_reads=self.lease_reads,
+            keep_exports=self.keep_exports,
+            redis=self.redis,
+            source=self.source_hash,
+        )
+
+    @property
+    def source_hash(self) -> str:
+        """See `Manifest.source`."""
+        return "" if self.source is None else self.source.hash
+
+
+# --- the cluster -----------------------------------------------------------------------------------------------------
+
+USABLE_S = 60.0
+"""How long the start of a cluster may take until it can be used."""
+
+END_S = 5.0
+"""How long a peer may take to end after each request or signal."""
+
+DELETED_S = 3.0
+"""How long a group that has left may take to delete its shards. Then its peers are ended."""
+LAST_WORDS_S = 2.0
+"""How long a peer that dies of an exception may take to write it down."""
+
+ASK_AGAIN_S = 0.02
+
+Tell = Callable[[str], None]
+
+
+@dataclass
+class UpReport:
+    """What `up` did: the peers that it started, those that were running already, and one line for each that does not
+    run."""
+
+    started: list[str] = field(default_factory=list)
+    running: list[str] = field(default_factory=list)
+    troubles: dict[str, str] = field(default_factory=dict)
+
+
+class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
+    """The cluster in one directory. `tell` gets a line for each step, for a person who waits."""
+
+    def __init__(self, folder: Path, tell: Tell = lambda line: None) -> None:
+        self.folder = folder.resolve()
+        self.tell = tell
+        self.processes: dict[str, PeerProcess] = {}
+        self.routes: dict[str, dict[str, str]] = {}
+        """By peer name: the addresses that this peer dials instead of others (`shardkv.tools.proxy`). They take
+        effect when the peer starts the next time, and are not stored."""
+
+    # --- what it consists of -----------------------------------------------------------------------------------------
+
+    @property
+    def manifest(self) -> Manifest:
+        """What the cluster consists of, read from its file. Raises `SettingsError`."""
+        return need_manifest(self.folder)
+
+    def process(self, name: str) -> PeerProcess:
+        """The process of a peer. Raises `WrongCall` if there is no such peer."""
+        if name not in self.processes:
+            names = self.manifest.names()
+            if name not in names:
+                raise WrongCall(f"there is no peer {name!r}: the peers are {', '.join(names)}")
+            self.processes[name] = PeerProcess(name, self.folder)
+        return self.processes[name]
+
+    def address(self, name: str) -> str:
+        """The address of a peer."""
+        gid, peer = self._numbers(name)
+        return self.manifest.groups[gid].addresses[peer]
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """The addresses by name, of one group or of all."""
+        manifest = self.manifest
+        return {name: self.address(name) for name in manifest.names(gid)}
+
+    def settings(self, name: str) -> PeerSettings:
+        """The settings of a peer."""
+        return replace(self.manifest.settings(self.folder, *self._numbers(name)), routes=self.routes.get(name, {}))
+
+    def _numbers(self, name: str) -> tuple[int, int]:
+        numbers = split_name(name)
+        manifest = self.manifest
+        if numbers is None or name not in manifest.names():
+            raise WrongCall(f"there is no peer {name!r}: the peers are {', '.join(manifest.names())}")
+        return numbers
+
+    def running(self, gid: int | None = None) -> list[str]:
+        """The names of the peers whose processes are running, of one group or of all."""
+        return [name for name in self.manifest.names(gid) if self.process(name).is_running()]
+
+    @contextmanager
+    def locked(self, *, there: bool = False) -> Iterator[None]:
+        """Keep other commands from starting or stopping peers here. Raises `ClusterError` if one is doing so now.
+        With `there`, the cluster must exist; otherwise `SettingsError` is raised, and nothing is created."""
+        if there:
+            need_manifest(self.folder)
+        self.folder.mkdir(parents=True, exist_ok=True)
+        try:
+            lock = take_lock(self.folder / "lock")
+        except LockHeld:
+            raise ClusterError(f"{self.folder}: another shardkv command starts or stops peers there now") from None
+        try:
+            yield
+        finally:
+            os.close(lock)
+
+    # --- to create it ------------------------------------------------------------------------------------------------
+
+    def prepare(self, layout: Layout) -> Manifest:
+        """Create the cluster, or finish what a crash interrupted. Starts nothing. Afterwards each peer's directory
+        was created exactly once, and `cluster.toml` says so. The caller must hold the lock."""
+        manifest = read_manifest(self.folder)
+        new = manifest is None
+        if manifest is None:
+            manifest = self._plan(layout)
+            write_manifest(self.folder, manifest)
+            sync_directory(self.folder.parent)
+        elif layout.redis not in (0, manifest.redis):
+            if self.running():
+                raise ClusterError("--redis: the peers are running; stop them first, with `shardkv down`")
+            manifest = replace(manifest, redis=layout.redis)
+            write_manifest(self.folder, manifest)
+        if not manifest.local:
+            raise ClusterError(f"{self.folder}: a cluster made by `shardkv init`: its peers are run by `shardkv serve`")
+        self._check_source(manifest, layout)
+        missing = [gid for gid, group in manifest.groups.items() if not group.created]
+        for gid in missing:
+            self._create_data(manifest, gid, LEVEL if new else self._first_level(manifest, gid))
+            manifest = manifest.with_group(gid, replace(manifest.groups[gid], created=True))
+        if missing:
+            sync_directory(self.folder)
+            write_manifest(self.folder, manifest)
+        for gid in manifest.groups:
+            manifest.write_settings(self.folder, gid, self.routes)
+        return manifest
+
+    def _check_source(self, manifest: Manifest, layout: Layout) -> None:
+        """Raise `ClusterError` unless the cluster gets the keys that it was made for."""
+        if layout.source is not None and (manifest.published or not manifest.source):
+            raise ClusterError(f"{self.folder}: there is a cluster already, and --from is for a new one")
+        if not manifest.published and manifest.source != layout.source_hash:
+            raise ClusterError(
+                f"{self.folder}: its first `up --from` was interrupted: give the same folder again, or, if that has changed "
+                f"since, delete {self.folder.name} and start anew"
+            )
+        if layout.source is not None and layout.source.shards != manifest.shards:
+            raise ClusterError(f"{self.folder}: --from is for {layout.source.shards} shards, not {manifest.shards}")
+
+    def _plan(self, layout: Layout) -> Manifest:
+        free, needed = shutil.disk_usage(self.folder).free, DISK_RESERVE_BYTES + BALLAST_BYTES
+        if free < needed:
+            raise ClusterError(
+                f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
+            )
+        if any(path.name.startswith("server-") for path in self.folder.iterdir()):
+            raise ClusterError(
+                f"{self.folder}: there are peers' files, but no cluster.toml: put it back, or use another directory"
+            )
+        return self._planned(layout)
+
+    def _planned(self, layout: Layout) -> Manifest:
+        return layout.local_manifest()
+
+    def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
+        """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
+        from shardkv.ctrler.service import create_controller
+        from shardkv.peer.host import create_peer
+
+        for peer in range(len(manifest.groups[gid].addresses)):
+            settings = replace(manifest.settings(self.folder, gid, peer), level=level)
+            if not (settings.directory / _last_made(manifest, settings.name)).exists():
+                self.tell(f"making {settings.name}")
+                (create_peer if gid else create_controller)(settings.spec())
+
+    def _first_level(self, manifest: Manifest, gid: int) -> int:
+        """The level that a new group begins with. Its peers must agree, and an older program may have made some of them.
+        A group that comes later is raised by the controllers when it joins."""
+        from shardkv.raftlog.storage import level_of
+        from shardkv.tools.inspect.directory import open_peer
+
+        for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
+            if (self.folder / name / _last_made(manifest, name)).exists():
+                with open_peer(self.folder / name) as peer:
+                    return level_of(max(stamp.version for stamp in peer.stamps.values()))
+        return FIRST_LEVEL if manifest.published else LEVEL
+
+    # --- the whole cluster -------------------------------------------------------------------------------------------
+
+    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
+        """Create the cluster if there is none, start the peers that do not run, and wait until it can be used: each
+        group has a leader, and there is a first configuration.
+
+        Raises `ClusterError` or `SettingsError` if this takes longer than `limit_s`. The started peers keep running
+        then. If a peer cannot run but its group can work without it, the report's `troubles` says why.
+        """
+        report = UpReport()
+        try:
+            await self._up(layout, report, limit_s)
+        except BaseException as stopped:  # tidy: to see a Ctrl-C or a cancellation; each goes on
+            if not isinstance(stopped, Exception):
+                with trio.CancelScope(shield=True):
+                    await self._end(report.started)
+            raise
+        return report
+
+    async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
+        with self.locked():
+            with fork_server().load(*MODULES) as loaded:  # while the directories are created
+                manifest = self.prepare(layout)
+                gids = [gid for gid, group in manifest.groups.items() if group.active]
+                await trio.lowlevel.wait_readable(loaded)
+            for name in (name for gid in gids for name in manifest.names(gid)):
+                self.start_one(name, report, fork=True)
+            async with network(manifest.cluster, manifest.token) as rpc:
+                try:
+                    with trio.fail_after(limit_s):
+                        await self.wait_leaders(rpc, gids, report)
+                    if layout.source is not None:
+                        manifest = await self._copy(layout.source, manifest)
+                    with trio.fail_after(limit_s):
+                        await self._publish(rpc, manifest)
+                except trio.TooSlowError:
+                    why = f"after {limit_s:.0f} s{await self._short_of_space(rpc)}"
+                    raise ClusterError(_not_usable(why, report)) from None
+
+    def start_one(self, name: str, report: UpReport, *, fork: bool = False) -> None:
+        """Start a peer, unless it is running or its directory is lost."""
+        process = self.process(name)
+        if process.is_running():
+            report.running.append(name)
+            return
+        directory = self.folder / name
+        if not has_data(directory):
+            report.troubles[name] = data_lost_text(name, directory)
+            return
+        if process.start(self.folder / f"{name}.toml", fork=fork):
+            self.tell(f"starting {name}")
+            report.started.append(name)
+        else:
+            report.running.append(name)
+
+    async def wait_leaders(self, rpc: RpcClient, gids: Sequence[int], report: UpReport | None = None) -> dict[int, str]:
+        """Wait until each of these groups has a leader, and until each started peer listens or has ended. Returns the
+        leaders' names. Raises `ClusterError` if too few peers of a group run."""
+        report = report or UpReport()
+        manifest = self.manifest
+        leaders: dict[int, str] = {}
+        starting = set(report.started)
+        while True:
+            self._note_started(report, starting)
+            for gid in gids:
+                if gid not in leaders and (leader := await self.leader_of(rpc, manifest, gid)) is not None:
+                    leaders[gid] = leader
+                    self.tell(f"group {gid}: {leader} leads")
+                elif gid not in leaders and 2 * len(self.running(gid)) <= len(manifest.groups[gid].addresses):
+                    self._note_started(report, starting)
+                    raise ClusterError(_not_usable(f"group {gid} has too few peers", report))
+            if not starting and len(leaders) == len(gids):
+                return leaders
+            await trio.sleep(ASK_AGAIN_S)
+
+    def _note_started(self, report: UpReport, starting: set[str]) -> None:
+        """Remove from `starting` the peers that listen or have ended. Why they ended goes into the report."""
+        for name in report.started:
+            process = self.process(name)
+            if name in starting and process.event("listening") is not None:
+                starting.discard(name)
+            if name not in report.troubles and not process.is_running():
+                report.troubles[name] = f"{name}: {process.last_words().removeprefix(f'{name}: ')}"
+                starting.discard(name)
+
+    async def leader_of(self, rpc: RpcClient, manifest: Manifest, gid: int) -> str | None:
+        """The leader of a group, None if there is none."""
+        return await leader_among(rpc, dict(zip(manifest.names(gid), manifest.groups[gid].addresses, strict=True)))
+
+    async def leader(self, gid: int, limit_s: float = 10.0) -> str:
+        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
+        manifest = self.manifest
+        async with network(manifest.cluster, manifest.token) as rpc:
+            with trio.move_on_after(limit_s):
+                while (found := await self.leader_of(rpc, manifest, gid)) is None:
+                    await trio.sleep(ASK_AGAIN_S)
+                return found
+        raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s")
+
+    async def _copy(self, source: FolderSource, manifest: Manifest) -> Manifest:
+        """Give the groups their shards, with the keys of the source. Afterwards the manifest names no source: clients may
+        write as soon as there is a configuration, and nobody may be told then to begin again."""
+        from shardkv.tools.cluster.folder_source import copy_shards
+
+        level = max(group_levels(await self.status()).values(), default=LEVEL)
+        async with network(manifest.cluster, manifest.secret) as rpc:  # only peers may move shards
+            await copy_shards(source, rpc, _first_groups(manifest), self.tell, level)
+        manifest = replace(manifest, source="")
+        write_manifest(self.folder, manifest)
+        return manifest
+
+    async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
+        """Make the first configuration, unless it exists."""
+        if manifest.published:
+            return
+        client = controller_client(rpc, manifest.controllers)
+        groups = _first_groups(manifest)
+        if (await client.query()).num == 0:
+            self.tell(
+                f"the first configuration: {'groups' if len(groups) > 1 else 'group'} {', '.join(map(str, groups))}"
+            )
+            await client.init(groups)
+        write_manifest(self.folder, replace(manifest, published=True))
+
+    async def _short_of_space(self, rpc: RpcClient) -> str:
+        """The peers that accept no puts because their disks are full, as the end of a sentence. "" if there are none."""
+        statuses = await peer_statuses(rpc, self.addresses())
+        short = [name for name, status in statuses.items() if status.get("no_space")]
+        return f", low on space: {', '.join(short)}" if short else ""
+
+    async def down(self) -> list[str]:
+        """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
+        already on the disks."""
+        if not self.manifest.local:
+            names = [name for name in self.manifest.names() if await self._ask_to_end(name)]
+            await self._require_ended({name: at for name, at in self.addresses().items() if name not in names})
+            return names
+        with self.locked():
+            names = self.running()
+            await self._end(names)
+        return names
+
+    async def kill_all(self) -> None:
+        """`kill -9` every peer, without taking the lock. For a clean-up that must always work."""
+        for process in list(self.processes.values()):
+            process.signal(signal.SIGKILL)
+        for process in list(self.processes.values()):
+            await process.wait_ended(END_S)
+
+    async def _end(self, names: Sequence[str]) -> None:
+        """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL."""
+        if not names:
+            return
+        addresses = {name: self.address(name) for name in names}
+        manifest = self.manifest
+        left: list[str] = []
+
+        async def end(name: str, rpc: RpcClient) -> None:
+            process = self.process(name)
+            process.signal(signal.SIGCONT)
+            if await shut_down(rpc, addresses[name]) and await process.wait_ended(END_S):
+                self.tell(f"{name} ended")
+                return
+            for number in (signal.SIGTERM, signal.SIGKILL):
+                process.signal(number)
+                if await process.wait_ended(END_S):
+                    self.tell(f"{name} ended by {number.name}")
+                    return
+            left.append(name)
+
+        async with network(manifest.cluster, manifest.token) as rpc, trio.open_nursery() as nursery:
+            for name in names:
+                nursery.start_soon(end, name, rpc)
+        if left:
+            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
+
+    async def status(self) -> list[dict[str, Any]]:
+        """The state of every peer: name, gid, peer, address, state (running, paused, dead, silent or removed), pid,
+        denied (why a handshake failed, or None). If the peer answers, also the keys of PEER_STATUS (`shardkv.peer.admin`)."""
+        manifest = self.manifest
+        addresses = self.addresses()
+        paused = {name for name in addresses if manifest.local and self.process(name).is_paused()}
+        denied: dict[str, str] = {}
+        async with network(manifest.cluster, manifest.token) as rpc:
+            asked = {name: at for name, at in addresses.items() if name not in paused}
+            answers = await peer_statuses(rpc, asked, 1.0, denied)
+        found = []
+        for name, address in addresses.items():
+            gid, peer = self._numbers(name)
+            pid = self.process(name).pid() if manifest.local else None
+            state = "running" if name in answers else "paused" if name in paused else "silent"
+            if manifest.local and pid is None:
+                state = "dead" if manifest.groups[gid].active else "removed"
+            own = {"name": name, "gid": gid, "peer": peer, "address": address, "state": state, "pid": pid}
+            found.append({**answers.get(name, {}), **own, "denied": denied.get(name)})
+        return found
+
+    def deaths(self) -> list[str]:
+        """The errors by which peers ended, one line each, since they were created. A kill is not an error. Only for
+        the peers that this object has used."""
+        found = []
+        for name, process in sorted(self.processes.items()):
+            for event in process.events(0):
+                if event.get("event") == "error":
+                    found.append(f"{name} died of its own error: {str(event.get('text')).removeprefix(f'{name}: ')}")
+            text = process.log_file.read_text(errors="replace") if process.log_file.exists() else ""
+            if "Traceback (most recent call last)" in text:
+                until = time.monotonic() + LAST_WORDS_S
+                while process.is_running() and time.monotonic() < until:
+                    time.sleep(0.02)  # it is still writing them
+                text = process.log_file.read_text(errors="replace")
+                found.append(f"{name} died of a defect: {last_error(text)}; the traceback is in {process.log_file}")
+        return found
+
+    async def damage(self) -> list[str]:
+        """What the peers found damaged on their disks, one line each."""
+        found = []
+        for peer in await self.status():
+            name, scrubbed = peer["name"], peer.get("scrub", {}).get("found", 0)
+            events = self.process(name).events(0)
+            found += [f"{name} had to repair its disk: {e.get('text')}" for e in events if e.get("event") == "repaired"]
+            if scrubbed:
+                found.append(f"{name} found {scrubbed} damaged records on its disk")
+        return found
+
+    # --- one peer ----------------------------------------------------------------------------------------------------
+
+    async def kill(self, name: str) -> None:
+        """`kill -9` one peer."""
+        await self._running(name).kill()
+
+    async def stop(self, name: str) -> None:
+        """Let one peer hand over leadership and end."""
+        if not self.manifest.local:
+            if not await self._ask_to_end(name):
+                raise ClusterError(f"{name} does not answer at {self.address(name)}")
+            return
+        self._running(name)
+        await self._end([name])
+
+    async def _ask_to_end(self, name: str) -> bool:
+        """Ask a peer on another machine to end. False if it does not answer. It may still take a moment."""
+        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+            return await shut_down(rpc, self.address(name))
+
+    async def _require_ended(self, addresses: Mapping[str, str]) -> None:
+        """Raises `ClusterError` if one of these peers is there."""
+        why: dict[str, str] = {}
+        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+            with suppress(Denied):
+                answering = await peer_statuses(rpc, addresses, denied=why)
+                why |= dict.fromkeys(answering, "this needs a token with the role admin")
+        if why:
+            raise ClusterError(f"not stopped: {', '.join(sorted(why))}: {why[min(why)]}")
+
+    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
+        """Start one peer, and wait until it listens."""
+        with self.locked(there=True):
+            gid, _ = self._numbers(name)
+            if not self.manifest.local:
+                raise ClusterError(f"{name} is started by `shardkv serve {name}.toml` on its own machine")
+            if not self.manifest.groups[gid].created:
+                raise ClusterError(f"{name} is not made yet: run `shardkv up`")
+            if not self.manifest.groups[gid].active:
+                raise ClusterError(f"group {gid} was removed: `shardkv group add {gid}` starts its peers, and it joins")
+            report = UpReport()
+            self.start_one(name, report)
+            if report.running:
+                raise ClusterError(f"{name} runs already")
+            if report.troubles:
+                raise ClusterError(report.troubles[name])
+            await self.process(name).wait_event("listening", limit_s)
+
+    def pause(self, name: str) -> None:
+        """Stop the process of a peer for a while (SIGSTOP)."""
+        self._running(name).signal(signal.SIGSTOP)
+
+    def resume(self, name: str) -> None:
+        """Continue the process of a peer (SIGCONT)."""
+        self._running(name).signal(signal.SIGCONT)
+
+    def _running(self, name: str) -> PeerProcess:
+        process = self.process(name)
+        if not self.manifest.local:
+            raise ClusterError(f"{name} is run by `shardkv serve` on its own machine: only `stop` works from here")
+        if not process.is_running():
+            raise ClusterError(f"{name} does not run")
+        return process
+
+    # --- one group ---------------------------------------------------------------------------------------------------
+
+    async def add_group(self, gid: int, replicas: int, limit_s: float = USABLE_S) -> None:
+        """Start the peers of a group and let it join. The group is created if there is none. May be repeated."""
+        with self.locked(there=True):
+            manifest = self.manifest
+            if not manifest.local or not manifest.published:
+                raise ClusterError(f"{self.folder}: not a running cluster on this machine: run `shardkv up`")
+            if gid not in manifest.groups:
+                Layout(replicas=replicas)
+                used = {parse_address(a)[1] for group in manifest.groups.values() for a in group.addresses}
+                ports = free_ports(replicas, frozenset(used))
+                manifest = manifest.with_group(gid, GroupSpec.fresh(tuple(f"127.0.0.1:{port}" for port in ports)))
+            manifest = manifest.with_group(gid, replace(manifest.groups[gid], active=True))
+            write_manifest(self.folder, manifest)
+            manifest = self.prepare(Layout())
+            report = UpReport()
+            for name in manifest.names(gid):
+                self.start_one(name, report)
+            async with network(manifest.cluster, manifest.token) as rpc:
+                try:
+                    with trio.fail_after(limit_s):
+                        await self.wait_leaders(rpc, [gid], report)
+                        client = controller_client(rpc, manifest.controllers)
+                        if gid not in (await client.query()).groups:
+                            self.tell(f"group {gid} joins")
+                            await client.join({gid: manifest.groups[gid].addresses})
+                except trio.TooSlowError:
+                    raise ClusterError(f"group {gid} has not joined after {limit_s:.0f} s") from None
+
+    async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:
+        """Let a group leave, then end its peers. The directories stay, so it can be added again. May be repeated."""
+        with self.locked(there=True):
+            manifest = self.manifest
+            if gid == 0 or gid not in manifest.groups:
+                known = ", ".join(str(known) for known in manifest.groups if known)
+                raise WrongCall(f"there is no shard group {gid}: there are {known}")
+            async with network(manifest.cluster, manifest.token) as rpc:
+                try:
+                    with trio.fail_after(limit_s):
+                        client = controller_client(rpc, manifest.controllers)
+                        routing = await client.routing()
+                        # A change that adds the group may still run. It would never end without the group's peers.
+                        groups = {*routing.current.groups, *(routing.next.groups if routing.next else ())}
+                        if groups == {gid}:
+                            raise ClusterError(f"group {gid} is the only one: its shards have nowhere to go")
+                        if gid in groups:
+                            self.tell(f"group {gid} leaves")
+                            await client.leave([gid])
+                        with trio.move_on_after(DELETED_S):
+                            while (status := await client.status())["cleaned"] < status["current"] or status["left"]:
+                                await trio.sleep(ASK_AGAIN_S)
+                except trio.TooSlowError:
+                    raise ClusterError(f"group {gid} has not left after {limit_s:.0f} s") from None
+            write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
+            await self._end(self.running(gid))
+
+    async def peer(self, name: str) -> dict[str, Any] | None:
+        """The state of one peer. None if it does not answer."""
+        async with network(self.manifest.cluster, self.manifest.token) as rpc:
+            return await peer_status(rpc, self.address(name))
+
+
+def _last_made(manifest: Manifest, name: str) -> str:
+    """The part of a peer's directory that is created last."""
+    return "state" if manifest.store == "kvsrv" and name in manifest.names(0) else "log"
+
+
+def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:
+    """The groups of the first configuration, with their addresses."""
+    groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
+    return groups if manifest.join else {min(groups): groups[min(groups)]}
+
+
+def _not_usable(why: str, report: UpReport) -> str:
+    return "; ".join([f"the cluster cannot be used: {why}", *report.troubles.values()])
+
+
+@LocalCluster.register  # it was one in the first release
+@with_old_members
+class ProcessCluster:
+    """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end
+    with the block.
+
+    Peers are named `server-GROUP-PEER`, and group 0 are the controllers. `kill`, `stop`, `start`, `pause` and `resume` take
+    the name of a peer, and `leader` the number of a group. `up(cluster.layout)` starts all peers that are down. Most of these
+    are async: without `async`, use `cluster.run(cluster.kill, "server-1-0")`.
+    """
+
+    def __init__(self, folder: Path, **layout: Any) -> None:
+        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others."""
+        share_token()
+        self._local = LocalCluster(folder)
+        self.folder = self._local.folder
+        """The cluster's directory, for `--dir`."""
+        self.layout = Layout(**layout_fields(layout))
+        """What the cluster was created with, for `up`."""
+
+    @property
+    def controllers(self) -> list[str]:
+        """The addresses of the controllers, which clients need to connect."""
+        return list(self.addresses(0).values())
+
+    def client(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
+        """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`."""
+        return shardkv.connect(self.controllers, **options)
+
+    def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run `await work(*args)` in a test without `async`."""
+        return trio.run(work, *args)
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """The addresses of the peers by name, of one group or of all."""
+        return self._local.addresses(gid)
+
+    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
+        """Start the peers that are down, and wait until each group has a leader."""
+        return await self._local.up(layout, limit_s)
+
+    async def leader(self, gid: int, limit_s: float = 10.0) -> str:
+        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
+        return await self._local.leader(gid, limit_s)
+
+    async def kill(self, name: str) -> None:
+        """`kill -9` one peer."""
+        await self._local.kill(name)
+
+    async def stop(self, name: str) -> None:
+        """Let one peer hand over leadership and end."""
+        await self._local.stop(name)
+
+    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
+        """Start one peer, and wait until it listens."""
+        await self._local.start(name, limit_s)
+
+    def pause(self, name: str) -> None:
+        """Stop the process of a peer for a while (SIGSTOP)."""
+        self._local.pause(name)
+
+    def resume(self, name: str) -> None:
+        """Continue the process of a peer (SIGCONT)."""
+        self._local.resume(name)
+
+    async def __aenter__(self) -> Self:
+        await self._begin()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._end_all()
+
+    def __enter__(self) -> Self:
+        if trio.lowlevel.in_trio_run():
+            raise RuntimeError("in an async test, write `async with`")
+        trio.run(self._begin)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.end()
+
+    def end(self) -> None:
+        """End all processes with `kill -9`. Does nothing if there are none."""
+        trio.run(self._end_all)
+
+    async def _begin(self) -> None:
+        try:
+            await self.up(self.layout)
+        except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
+            await self._end_all()
+            raise
+
+    async def _end_all(self) -> None:
+        with trio.CancelScope(shield=True):
+            await self._local.kill_all()
+        left = [name for name, process in self._local.processes.items() if process.is_running()]
+        if left:
+            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")

@@ -1,0 +1,214 @@
+"""Calls about peers: their state, the leader of a group, a replacement, a shutdown. `shardkv.peer.admin` answers them.
+
+All functions take an `RpcClient`, which `network` opens. An address is `host:port`. `controller_client` makes the
+client for the controllers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from shardkv.errors import Refused
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, Untrusted
+from shardkv.tools.cluster.settings import peer_name
+
+if TYPE_CHECKING:
+    from shardkv.ctrler.api import ControllerClient
+    from shardkv.raftlog.net.access import Token
+
+
+CONTROLLERS_S = 5.0
+"""How long the controllers may take to list the peers of the cluster."""
+TOKEN_S = 6.0
+"""How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
+PROBE_S = 0.5
+"""How long a peer may take to report its state."""
+BEFORE_LEVELS = {"version": "0.1.0", "level": 1, "level_max": 1}
+"""What is true of a peer that does not tell these."""
+
+
+@asynccontextmanager
+async def network(cluster: bytes, token: Token | None) -> AsyncIterator[RpcClient]:
+    """An RPC client over TCP for the peers of one cluster, with what `token` allows."""
+    from shardkv.raftlog.net.tcp_client import TcpRpcClient
+
+    async with TcpRpcClient(cluster, token=token) as rpc:
+        yield rpc
+
+
+def controller_client(rpc: RpcClient, controllers: Sequence[str]) -> ControllerClient:
+    """The client of the controllers."""
+    from shardkv.ctrler.api import ControllerClient
+
+    return ControllerClient(rpc, tuple(controllers))
+
+
+async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float) -> Any:
+    """The reply without its code. Raises `CallFailed`, also if the peer refuses."""
+    body = await rpc.call(address, int(method), [], timeout_s=timeout_s)
+    if isinstance(body, list):
+        if not body or body[0] != int(Code.OK):
+            raise CallFailed(f"{address} answered {body!r:.100}", sent=True)
+        return body[1] if len(body) > 1 else None
+    return body
+
+
+async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) -> dict[str, Any] | None:
+    """The state of a peer, with the keys of PEER_STATUS. None if it does not answer, or refuses the token."""
+    with suppress(CallFailed):
+        return await _status(rpc, address, timeout_s)
+    return None
+
+
+async def _status(rpc: RpcClient, address: str, timeout_s: float) -> dict[str, Any] | None:
+    status = await _ask(rpc, address, Method.PEER_STATUS, timeout_s)
+    return {**BEFORE_LEVELS, **status} if isinstance(status, dict) else None
+
+
+async def wait_until_known(token: Token, addresses: Iterable[str]) -> None:
+    """Until the peers at these addresses accept a new token, at most `TOKEN_S`. Those that do not answer are left out."""
+    with trio.move_on_after(TOKEN_S):
+        async with network(b"", token) as rpc:
+            for address in addresses:
+                while await _is_denied(rpc, address):
+                    await trio.sleep(0.1)
+
+
+async def _is_denied(rpc: RpcClient, address: str) -> bool:
+    try:
+        await rpc.call(address, int(Method.PEER_STATUS), [], timeout_s=PROBE_S)
+    except Denied:
+        return True
+    except CallFailed:
+        return False
+    return False
+
+
+async def controllers_at(
+    cluster: bytes, token: Token | None, addresses: Sequence[str], *, all_of_them: bool = False
+) -> tuple[str, ...]:
+    """The controllers of the cluster whose peers listen at these addresses: every peer knows them. The addresses
+    themselves if nobody answers there, and, unless `all_of_them` are wanted, if a controller does."""
+    async with network(cluster, token) as rpc:
+        for address in addresses:
+            status = await peer_status(rpc, address)
+            if status is not None and (status["gid"] or all_of_them):
+                return tuple(status["controllers"])
+            if status is not None:
+                break
+    return tuple(addresses)
+
+
+async def peer_statuses(
+    rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S, denied: dict[str, str] | None = None
+) -> dict[str, dict[str, Any]]:
+    """The state of each peer that answers, by name. If the token or a peer's certificate is not accepted, the reason is
+    put into `denied`. Raises `Denied` if that happens and no peer answers."""
+    found: dict[str, dict[str, Any]] = {}
+    reasons = {} if denied is None else denied
+
+    async def ask(name: str, address: str) -> None:
+        try:
+            if (status := await _status(rpc, address, timeout_s)) is not None:
+                found[name] = status
+        except (Denied, Untrusted) as refusal:
+            reasons[name] = str(refusal)
+        except CallFailed:
+            pass
+
+    async with trio.open_nursery() as nursery:
+        for name, address in addresses.items():
+            nursery.start_soon(ask, name, address)
+    if reasons and not found:
+        raise Denied(next(iter(reasons.values())))
+    return {name: found[name] for name in addresses if name in found}
+
+
+async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequence[str]) -> list[dict[str, Any]]:
+    """How all peers of a cluster are, of which some listen at these addresses: the rows of `LocalCluster.status`. Raises
+    `Unavailable` if the controllers do not answer."""
+    controllers = await controllers_at(cluster, token, addresses, all_of_them=True)
+    async with network(cluster, token) as rpc:
+        routing = await controller_client(rpc, controllers).routing(deadline_s=CONTROLLERS_S)
+        groups = {0: controllers, **{gid: there for gid, there in routing.addresses.items() if gid}}
+        named = {peer_name(gid, peer): at for gid, there in groups.items() for peer, at in enumerate(there)}
+        denied: dict[str, str] = {}
+        answers = await peer_statuses(rpc, named, 1.0, denied)
+    rows = []
+    for gid, there in sorted(groups.items()):
+        for peer, address in enumerate(there):
+            name = peer_name(gid, peer)
+            state = "running" if name in answers else "silent"
+            own = {"name": name, "gid": gid, "peer": peer, "address": address, "state": state, "pid": None}
+            rows.append({**answers.get(name, {}), **own, "denied": denied.get(name)})
+    return rows
+
+
+def group_leaders(rows: Sequence[Mapping[str, Any]]) -> dict[int, str | None]:
+    """The leader of each group, from the rows of a cluster's status. None if the group cannot serve, because it has
+    no leader or too few peers."""
+    found: dict[int, str | None] = {}
+    for gid in sorted({row["gid"] for row in rows if row["state"] != "removed"}):
+        group = [row for row in rows if row["gid"] == gid]
+        answering = [row for row in group if row["state"] == "running"]
+        leaders = [row for row in answering if row["role"] == "leader"]
+        leader = max(leaders, key=lambda row: int(row["term"]), default=None)
+        found[gid] = None if leader is None or 2 * len(answering) <= len(group) else str(leader["name"])
+    return found
+
+
+def group_levels(rows: Sequence[Mapping[str, Any]]) -> dict[int, int]:
+    """The level of each group of which a peer answers, from the rows of a cluster's status. That of group 0 is the
+    cluster's."""
+    running = [row for row in rows if row["state"] == "running"]
+    return {gid: max(row["level"] for row in running if row["gid"] == gid) for gid in {row["gid"] for row in running}}
+
+
+async def leader_among(rpc: RpcClient, addresses: Mapping[str, str]) -> str | None:
+    """The name of a group's leader, as its peers report it. Peers that answer at another peer's address do not count."""
+    statuses = await peer_statuses(rpc, addresses)
+    leading = {n: status for n, status in statuses.items() if (status.get("role"), status.get("name")) == ("leader", n)}
+    # If two peers think that they lead, the one with the later term does.
+    return max(leading, key=lambda name: int(leading[name].get("term", 0)), default=None)
+
+
+async def failpoints(rpc: RpcClient, address: str, specs: Sequence[str], timeout_s: float = 2.0) -> list[list[Any]]:
+    """Set some failpoints, and list all: [name, what, spec, how often reached] each. Raises `CallFailed`, and
+    `Refused` if a spec is wrong or the peer was not started for this."""
+    body = await rpc.call(address, int(Method.PEER_FAILPOINTS), list(specs), timeout_s=timeout_s)
+    if not isinstance(body, list) or len(body) != 2:
+        raise CallFailed(f"{address} answered {body!r:.100}", sent=True)
+    if body[0] != int(Code.OK):
+        raise Refused(str(body[1]))
+    found: list[list[Any]] = body[1]
+    return found
+
+
+async def admit_replacement(
+    rpc: RpcClient, address: str, gid: int, peer: int, incarnation: int, timeout_s: float = 8.0
+) -> tuple[int, int]:
+    """Ask the leader of a group to accept a new disk of a peer. Returns the position (term, index) up to which the
+    peer must recover. Raises `Refused` with the reason. Raises `CallFailed` if the outcome is unknown; then try again
+    with another incarnation."""
+    body = await rpc.call(address, int(Method.PEER_REPLACE), [peer, incarnation], gid=gid, timeout_s=timeout_s)
+    match body:
+        case [int(Code.OK), [int(term), int(index)]]:
+            return term, index
+        case [int(), str(why)]:
+            raise Refused(why)
+        case _:
+            raise CallFailed(f"{address} answered {body!r:.100}", sent=True)
+
+
+async def shut_down(rpc: RpcClient, address: str, timeout_s: float = 2.0) -> bool:
+    """Ask a peer to hand over leadership and end. Returns whether it has accepted."""
+    try:
+        await _ask(rpc, address, Method.PEER_SHUTDOWN, timeout_s)
+    except CallFailed:
+        return False
+    return True

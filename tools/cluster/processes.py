@@ -1,0 +1,396 @@
+"""The processes of peers on this machine: start them, find them again, send them signals, wait for them.
+
+**The rule**: a peer is running if, and only if, the file `run/<name>.pid` is locked (flock). The launcher takes the
+lock, and the peer's process inherits it. So there is no moment in which the process runs and the file is not locked,
+even if the launcher is killed. The kernel releases the lock when the process ends, in whatever way.
+
+The file contains the process id. While the file is locked, this id belongs to the peer. So a signal never reaches
+another process that later got the same id. (The file also has the time when the process started, for people who read
+it.)
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import json
+import os
+import random
+import re
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from shardkv.tools.cluster.fork_server import KEPT, Start, fork_server
+from shardkv.tools.cluster.fork_server import ROOT as ROOT
+from shardkv.tools.cluster.fork_server import child_environment as child_environment
+
+ENDING_S = 5.0
+"""How long a new start waits for the end of the last process."""
+POLL_S = 0.01
+LOOPBACK = "127.0.0.1"
+# From the kernel's headers: they are not in Python's library.
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _HEADER_BYTES = 4, 20, 1, 16
+_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
+# Below the ports that the system uses for outgoing connections. Otherwise one could take the port of a dead peer.
+PORTS = range(11_000, 32_000)
+PROGRAM = ("-m", "shardkv.tools.serve")
+"""The arguments of Python that run a peer."""
+MODULES = ("shardkv.ctrler.service", "shardkv.tools.serve")
+"""What a peer needs. The first one also loads what the peers of shard groups need."""
+
+
+class ProcessError(Exception):
+    """A process did not start or did not end. The text is one line for the user."""
+
+
+class LockHeld(Exception):
+    """Another process has the lock."""
+
+
+@dataclass
+class PeerProcess:
+    """The process of one peer, whether it runs or not. Its log is `logs/<name>.jsonl`, one event per line."""
+
+    name: str
+    folder: Path
+    child: subprocess.Popen[bytes] | None = None
+    """Set if this process started the peer. It must then also wait for its end."""
+    log_start: int = field(default=0)
+    """Where the latest start begins in the log, in bytes."""
+    environment: dict[str, str] = field(default_factory=dict)
+    """Additional variables for the next start."""
+    program: tuple[str, ...] = PROGRAM
+    """What runs the peer, as Python's arguments."""
+
+    @property
+    def pid_file(self) -> Path:
+        """The file that the process keeps locked."""
+        return self.folder / "run" / f"{self.name}.pid"
+
+    @property
+    def log_file(self) -> Path:
+        """The events of the peer since it was created."""
+        return self.folder / "logs" / f"{self.name}.jsonl"
+
+    # --- to start it -------------------------------------------------------------------------------------------------
+
+    def start(self, settings: Path, *, fork: bool = False) -> bool:
+        """Start the process, unless it is running. Returns whether it was started. The peer then still has to open
+        its data.
+
+        With `fork`, an ordinary peer is started by the fork server. Its exit code is not known then.
+        """
+        for file in (self.pid_file, self.log_file):
+            file.parent.mkdir(parents=True, exist_ok=True)
+        while True:
+            try:
+                lock = take_lock(self.pid_file)
+                break
+            except LockHeld:
+                # The peer has the lock, or somebody who calls `is_locked` has it for a moment.
+                if is_locked(self.pid_file):
+                    return False
+        try:
+            if self.child is not None:  # a process gives up its lock a moment before it has ended
+                with suppress(subprocess.TimeoutExpired):
+                    self.child.wait(ENDING_S)
+            os.ftruncate(lock, 0)
+            with self.log_file.open("ab") as log:
+                self.log_start = log.tell()
+                if fork and not self._is_special():
+                    self.child = None
+                    write_pid(lock, self._fork(settings, lock, log.fileno()))
+                    return True
+                self.child = subprocess.Popen(
+                    serve_command(settings, pid_fd=lock, program=self.program),
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=(lock,),
+                    start_new_session=True,
+                    env={**child_environment(), **self.environment},
+                )
+            write_pid(lock, self.child.pid)
+        finally:
+            os.close(lock)  # the child has it
+        return True
+
+    def _fork(self, settings: Path, lock: int, log: int) -> int:
+        start = Start(MODULES, (str(settings), "--json", f"--pid-fd={KEPT}"), self.name)
+        with fork_server().start(start, log, log, keep=lock) as answer:
+            pid = answer.read()
+        if not pid:
+            raise ProcessError("no peer can be started: the process that should start them has ended")
+        return int(pid)
+
+    def _is_special(self) -> bool:
+        """Whether the peer has its own program, variables or failpoints. Then the fork server cannot start it."""
+        return bool(self.environment) or self.program != PROGRAM or "SHARDKV_FAILPOINTS" in os.environ
+
+    # --- to find it --------------------------------------------------------------------------------------------------
+
+    def is_running(self) -> bool:
+        """Whether the process exists. It may be paused."""
+        if self.child is not None:
+            self.child.poll()  # collects its exit code, if it ended
+        return is_locked(self.pid_file)
+
+    def pid(self) -> int | None:
+        """The process id, None if the peer does not run."""
+        if not self.is_running():
+            return None
+        words = self.pid_file.read_text(encoding="ascii").split()
+        return int(words[0]) if words else None
+
+    def is_paused(self) -> bool:
+        """Whether SIGSTOP has stopped the process."""
+        pid = self.pid()
+        fields = _stat_fields(pid) if pid is not None else []
+        return bool(fields) and fields[0] == "T"
+
+    def exit_code(self) -> int | None:
+        """The exit code, if this process started the peer and the peer has ended."""
+        return None if self.child is None else self.child.poll()
+
+    # --- to end it ---------------------------------------------------------------------------------------------------
+
+    def signal(self, number: signal.Signals) -> bool:
+        """Send a signal to the peer. Returns whether it was running. The signal never reaches another process."""
+        pid = self.pid()
+        if pid is None:
+            return False
+        try:
+            descriptor = open_process(pid)
+        except ProcessLookupError:
+            return False
+        try:
+            # The descriptor always means the same process. If the peer still has its lock, that process is the peer.
+            if self.pid() != pid:
+                return False
+            _system_call(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+        except ProcessLookupError:
+            return False
+        finally:
+            os.close(descriptor)
+        return True
+
+    async def wait_ended(self, limit_s: float) -> bool:
+        """Wait until the process has ended, at most `limit_s`. Returns whether it has."""
+        with trio.move_on_after(limit_s):
+            while self.is_running() or (self.child is not None and self.child.poll() is None):
+                await trio.sleep(POLL_S)
+            return True
+        return not self.is_running()
+
+    async def kill(self, limit_s: float = 10.0) -> None:
+        """`kill -9`, and wait until the process has ended. Raises `ProcessError` if it does not end."""
+        self.signal(signal.SIGKILL)
+        if not await self.wait_ended(limit_s):
+            raise ProcessError(f"{self.name}: still there {limit_s:.0f} s after kill -9")
+
+    # --- to read its log ---------------------------------------------------------------------------------------------
+
+    def events(self, start: int | None = None) -> list[dict[str, Any]]:
+        """The events since the latest start, or from the position `start` in the log. Other lines are skipped."""
+        try:
+            with self.log_file.open("rb") as file:
+                file.seek(self.log_start if start is None else start)
+                lines = file.read().splitlines()
+        except FileNotFoundError:
+            return []
+        return [event for line in lines if (event := _event(line)) is not None]
+
+    def event(self, kind: str) -> dict[str, Any] | None:
+        """The first event of this kind since the latest start. None if there is none yet."""
+        return next((event for event in self.events() if event.get("event") == kind), None)
+
+    def last_words(self) -> str:
+        """Why the peer ended after its latest start, in one line."""
+        if (error := self.event("error")) is not None:
+            return str(error.get("text"))
+        with suppress(FileNotFoundError), self.log_file.open("rb") as file:
+            file.seek(self.log_start)
+            text = file.read().decode(errors="replace")
+            if (words := last_line(text)) and _event(words.encode()) is None:
+                return last_error(text)
+        code = self.exit_code()
+        how = "" if code is None else f" by signal {-code}" if code < 0 else f" with exit code {code}"
+        return f"it ended{how} without an error message; its log is {self.log_file}"
+
+    async def wait_event(self, kind: str, limit_s: float) -> dict[str, Any]:
+        """Wait for an event after the latest start. Raises `ProcessError` if the peer ends first, or if it takes
+        longer."""
+        with trio.move_on_after(limit_s):
+            while True:
+                running = self.is_running()
+                if (event := self.event(kind)) is not None:
+                    return event
+                if not running:
+                    raise ProcessError(f"{self.name}: {self.last_words()}")
+                await trio.sleep(POLL_S)
+        raise ProcessError(f"{self.name}: no {kind!r} event after {limit_s:.0f} s; its log is {self.log_file}")
+
+
+def last_line(text: str) -> str:
+    """The last line that has words in it. Python draws a frame around the errors of an exception group."""
+    return next((words for line in reversed(text.splitlines()) if (words := line.strip(" \t|+-"))), "")
+
+
+def last_error(text: str) -> str:
+    """The last exception of a log and its place, in one line. If there is none, the last line."""
+    _before, traceback, rest = text.rpartition("Traceback (most recent call last):")
+    if not traceback:
+        return last_line(text)
+    lines = [re.sub(r"^ *\| ", "", line) for line in rest.splitlines()]  # as they stand in an exception group
+    error = next((line for line in lines if line and not line.startswith(" ")), "an unknown exception")
+    places = [place for line in lines if (place := re.match(r'  File "([^"]+)", line (\d+), in (\S+)', line))]
+    return f"{error} ({places[-1][1]}, line {places[-1][2]}, in {places[-1][3]})" if places else error
+
+
+def _event(line: bytes) -> dict[str, Any] | None:
+    try:
+        event = json.loads(line)
+    except ValueError:
+        return None
+    return event if isinstance(event, dict) else None
+
+
+def serve_command(settings: Path, pid_fd: int | None = None, program: tuple[str, ...] = PROGRAM) -> list[str]:
+    """The command that runs a peer. With `-P`, files in the working directory cannot hide a module."""
+    command = [sys.executable, "-P", *program, str(settings), "--json"]
+    return command if pid_fd is None else [*command, f"--pid-fd={pid_fd}"]
+
+
+# --- locks, process ids, ports ---------------------------------------------------------------------------------------
+
+
+def open_process(pid: int) -> int:
+    """A file descriptor that always means this process, and is readable when it has ended: pidfd_open(2)."""
+    return _system_call(_SYS_PIDFD_OPEN, pid, 0)
+
+
+def _system_call(number: int, *arguments: int) -> int:
+    """Call the kernel directly. A Python that was built for old systems, like conda's, has no functions for pidfds."""
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, *arguments)))
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+def take_lock(path: Path) -> int:
+    """Lock a file for this process and those that inherit the descriptor. Returns the descriptor. Raises `LockHeld`."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise LockHeld(str(path)) from None
+    return descriptor
+
+
+def is_locked(path: Path) -> bool:
+    """Whether some process has locked the file."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return False
+    try:
+        # A shared lock: two processes that ask at the same time must not take each other for the peer.
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
+def write_pid(descriptor: int, pid: int) -> None:
+    """Write a process id and its start time into a locked pid file. May be repeated."""
+    fields = _stat_fields(pid)
+    started = fields[19] if len(fields) > 19 else "0"
+    os.pwrite(descriptor, f"{pid} {started}\n".encode(), 0)
+
+
+def _stat_fields(pid: int) -> list[str]:
+    """The fields of /proc/<pid>/stat, from the process's state on. Empty if there is no such process."""
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return []
+    return stat.rpartition(")")[2].split()
+
+
+def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
+    """Find `count` ports on loopback on which nobody listens. Raises `ProcessError`."""
+    found: list[int] = []
+    for port in random.SystemRandom().sample(PORTS, len(PORTS)):
+        if len(found) == count:
+            return found
+        if port not in avoid and port_is_free("127.0.0.1", port):
+            found.append(port)
+    raise ProcessError(f"fewer than {count} free ports in {PORTS.start}..{PORTS.stop - 1}")
+
+
+def port_is_free(host: str, port: int) -> bool:
+    """Whether it is possible to listen on this port now."""
+    with socket.socket() as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            listener.bind((host, port))
+        except OSError:
+            return False
+    return True
+
+
+def is_listening(port: int) -> bool:
+    """Whether a program of this machine accepts connections on this port."""
+    try:
+        socket.create_connection((LOOPBACK, port), 1.0).close()
+    except OSError:
+        return False
+    return True
+
+
+def connection_owner(port: int, remote_port: int, pids: Iterable[int]) -> int | None:
+    """Which of these processes has the end at `port` of a connection on loopback. None if it is another one."""
+    file = f"socket:[{_socket_inode(port, remote_port)}]"
+    return next((pid for pid in pids if file in _open_files(pid)), None)
+
+
+def session_pids(leader: int) -> list[int]:
+    """All processes in the session that this one began."""
+    pids = [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit()]
+    return [pid for pid in pids if _stat_fields(pid)[3:4] == [str(leader)]]
+
+
+def _socket_inode(port: int, remote_port: int) -> int:
+    """The number of the inode of a connected socket, 0 if there is none. See sock_diag(7)."""
+    ip, any_cookie = socket.inet_aton(LOOPBACK).ljust(16, b"\0"), 0xFFFF_FFFF
+    ends = struct.pack("!HH", port, remote_port) + ip + ip + struct.pack("=III", 0, any_cookie, any_cookie)
+    request = struct.pack("=BBBBI", socket.AF_INET, socket.IPPROTO_TCP, 0, 0, 0xFFFF_FFFF) + ends
+    header = struct.pack("=IHHII", _HEADER_BYTES + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(header + request)
+        answer = kernel.recv(4096)
+    (kind,) = struct.unpack_from("=H", answer, 4)
+    inode: int = struct.unpack_from("=I", answer, _HEADER_BYTES + 68)[0] if kind == _SOCK_DIAG_BY_FAMILY else 0
+    return inode
+
+
+def _open_files(pid: int) -> set[str]:
+    found = set()
+    with suppress(OSError):
+        for file in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                found.add(str(file.readlink()))
+    return found

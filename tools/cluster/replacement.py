@@ -1,0 +1,152 @@
+"""`shardkv peer replace`: give a peer a new disk if the old one is lost.
+
+The new disk gets the same name and the same place in the group. The command needs the settings file of the peer, and
+works over the network. It does this:
+
+1. Ask the group to accept a new incarnation of the peer (`shardkv.raftlog.membership`). This needs a majority without
+   the peer.
+2. Keep what is left of the old directory as NAME.replaced.
+3. Write the new incarnation into the peer's settings file, and into `cluster.toml` if there is one.
+4. Create the new directory. The peer will recover its data from the group.
+5. Start the peer, if `shardkv up` runs this cluster.
+
+**The rule**: the command can be interrupted anywhere and repeated. Until it has finished, the peer does not start.
+Each try uses a new incarnation.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from shardkv.errors import Refused
+from shardkv.raftlog.net.address import address_text
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.types import LogId
+from shardkv.store.directory import has_owner, sync_directory
+from shardkv.tools.cluster.local import ASK_AGAIN_S, ClusterError, LocalCluster, UpReport, WrongCall
+from shardkv.tools.cluster.peer_calls import admit_replacement, leader_among, network
+from shardkv.tools.cluster.settings import (
+    MAX_INCARNATION,
+    Manifest,
+    PeerSettings,
+    peer_name,
+    read_manifest,
+    read_settings,
+    settings_text,
+    write_manifest,
+)
+from shardkv.tools.cluster.toml_file import write_durably
+
+REPLACE_S = 20.0
+"""How long the group may take to agree."""
+ASIDE = ".replaced"
+
+
+async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S) -> LogId:
+    """Replace the disk of a peer that does not run. Returns the position up to which the peer must recover.
+
+    For a cluster of `shardkv init`, the folder only needs the settings file of this peer. Raises `ClusterError`,
+    which says why it was not possible, and `SettingsError`.
+    """
+    if not cluster.folder.is_dir():
+        raise WrongCall(f"{cluster.folder}: there is no such folder: name the one with the settings of {name} (--dir)")
+    if read_manifest(cluster.folder) is None:
+        _settings_there(cluster.folder, name)  # a wrong folder is not changed
+    with cluster.locked():
+        manifest = read_manifest(cluster.folder)
+        local = manifest is not None and manifest.local
+        settings = cluster.settings(name) if local else _settings_there(cluster.folder, name)
+        if (settings.gid, settings.store) == (0, "kvsrv"):
+            raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
+        if manifest is not None and local and not manifest.groups[settings.gid].created:
+            raise ClusterError(f"{name} is not made yet: run `shardkv up`")
+        if has_owner(settings.directory / "log") or (local and cluster.process(name).is_running()):
+            raise WrongCall(f"{name} runs: end it first" + (f" (`shardkv peer kill {name}`)" if local else ""))
+        async with network(settings.cluster, settings.secret) as rpc:
+            settings, at = await _agreed(cluster, rpc, settings, limit_s)
+        _make(cluster, manifest, settings, at)
+        if local:
+            cluster.start_one(name, UpReport())
+            await cluster.process(name).wait_event("listening", limit_s)
+        else:
+            cluster.tell(f"start it: `shardkv serve {cluster.folder / name}.toml`")
+    return at
+
+
+def _settings_there(folder: Path, name: str) -> PeerSettings:
+    """The settings of a peer from its file in this folder."""
+    file = folder / f"{name}.toml"
+    if not file.exists():
+        raise WrongCall(f"{file}: there is no such file: name the folder with the settings of {name} (--dir)")
+    settings = read_settings(file)
+    if settings.name != name:
+        raise WrongCall(f"{file}: this is the file of {settings.name}")
+    return settings
+
+
+def _next(settings: PeerSettings) -> PeerSettings:
+    """The settings with a new, greater incarnation of the peer."""
+    known = settings.incarnations[settings.peer]
+    incarnation = known + 1 + secrets.randbelow(1 << 16)
+    if incarnation > MAX_INCARNATION:
+        raise ClusterError(f"{settings.name} has no greater incarnation than {known}")
+    return replace(settings, incarnations={**settings.incarnations, settings.peer: incarnation})
+
+
+async def _agreed(
+    cluster: LocalCluster, rpc: RpcClient, settings: PeerSettings, limit_s: float
+) -> tuple[PeerSettings, LogId]:
+    """Ask the group until it accepts the new incarnation."""
+    gid, peer, name = settings.gid, settings.peer, settings.name
+    others = {peer_name(gid, other): address_text(at) for other, at in settings.peers.items() if other != peer}
+    why = f"group {gid} has no leader that a majority without {name} follows"
+    with trio.move_on_after(limit_s):
+        while True:
+            leader = await leader_among(rpc, others)
+            if leader is None:
+                await trio.sleep(ASK_AGAIN_S)
+                continue
+            cluster.tell(f"{leader} asks its group to accept a new disk of {name}")
+            settings = _next(settings)  # the group may have accepted the last one without our knowledge
+            try:
+                at = await admit_replacement(rpc, others[leader], gid, peer, settings.incarnations[peer])
+                return settings, LogId(*at)
+            except Refused as refused:
+                why = str(refused)
+                if "no majority without" in why:
+                    break
+            except CallFailed as failed:
+                why = str(failed)
+            await trio.sleep(0.2)
+    raise ClusterError(f"{name} was not replaced: {why}")
+
+
+def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
+    from shardkv.ctrler.service import create_controller
+    from shardkv.peer.host import create_peer
+
+    folder, gid = cluster.folder, settings.gid
+    _set_aside(settings.directory)
+    if manifest is not None and manifest.cluster == settings.cluster:
+        incarnations = tuple(number for _, number in sorted(settings.incarnations.items()))
+        manifest = manifest.with_group(gid, replace(manifest.groups[gid], incarnations=incarnations))
+        write_manifest(folder, manifest)
+    if manifest is not None and manifest.local:
+        manifest.write_settings(folder, gid, cluster.routes)
+    else:
+        write_durably(folder / f"{settings.name}.toml", settings_text(settings, folder))
+    (create_peer if gid else create_controller)(settings.spec(), recover_to=at)
+    cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")
+
+
+def _set_aside(directory: Path) -> None:
+    if directory.exists():
+        aside = directory.with_name(directory.name + ASIDE)
+        shutil.rmtree(aside, ignore_errors=True)
+        directory.rename(aside)
+        sync_directory(directory.parent)

@@ -1,0 +1,7 @@
+"""Users' own state machines on our Raft.
+
+simple_machine     the base class
+determinism        checks a machine without a cluster
+machine_peer       a real peer that runs one
+machine_cluster    a group of such peers
+"""

@@ -1,0 +1,160 @@
+"""Real processes that run somebody's own state machine: one group, number 0, with the peers `server-0-0`, `server-0-1` and so
+on. The class must be importable from its module.
+
+`ProcessGroup` is for tests. `shardkv.tools.chaos.machine` uses the other classes, too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from random import Random, SystemRandom
+
+import trio
+
+from shardkv.client.api import find_token
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, ProcessCluster
+from shardkv.tools.cluster.peer_calls import peer_statuses
+from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id
+from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.machines.machine_peer import create_machine_peer
+
+GID = 0
+TRY_S = 1.0
+"""How long a client waits for the answer of one peer."""
+PAUSE_S = (0.01, 0.05)
+"""How long it waits between two tries."""
+ANSWER_S = 30.0
+EQUAL_S = 30.0
+"""How long it may take until all peers have applied the same commands."""
+
+
+class RunsMachine(LocalCluster):
+    """A cluster of one group, whose peers run `machine`."""
+
+    machine: type[StateMachine]
+
+    def process(self, name: str) -> PeerProcess:
+        """See `LocalCluster.process`."""
+        known = name in self.processes
+        process = super().process(name)
+        if known:
+            return process
+        module = self.machine.__module__
+        peer = ("-m", "shardkv.tools.machines.machine_peer", f"{module}:{self.machine.__qualname__}")
+        process.program = (*legacy_options("-m"), *peer)
+        home = Path(inspect.getfile(self.machine)).absolute().parents[module.count(".")]
+        process.environment["PYTHONPATH"] = os.pathsep.join((str(ROOT), str(home)))
+        return process
+
+    def _planned(self, layout: Layout) -> Manifest:
+        addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(layout.ctrl_peers))
+        return Manifest(new_cluster_id(), {GID: GroupSpec.fresh(addresses)}, layout.shards, layout.store)
+
+    def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
+        for peer in range(len(manifest.groups[gid].addresses)):
+            settings = replace(manifest.settings(self.folder, gid, peer), level=level)
+            if not (settings.directory / "log").exists():
+                create_machine_peer(settings.spec(), self.machine)
+
+    async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
+        """There is no configuration."""
+
+
+class CommandClient:
+    """Sends commands to such a group. Use it for one call at a time. `on_retry` is called before a command is sent again."""
+
+    def __init__(
+        self, rpc: RpcClient, addresses: Sequence[str], rng: Random, on_retry: Callable[[], None] = lambda: None
+    ) -> None:
+        self.retries = 0
+        """How often `call` had to send a command again."""
+        self._rpc = rpc
+        self._addresses = addresses
+        self._rng = rng
+        self._on_retry = on_retry
+        self._id = rng.getrandbits(63) | 1
+        self._number = 0
+        self._address = addresses[0]
+
+    async def call(self, command: bytes) -> bytes:
+        """Send a command again and again until there is a reply, and return that.
+
+        The command takes effect exactly once, if the state machine has sessions. `call` waits for ever. If it is cancelled,
+        the command may have taken effect, or may still do so.
+        """
+        self._number += 1
+        operation = [self._id, self._number, self._number, 0, command]
+        while (reply := await self._try(operation)) is None:
+            self.retries += 1
+            self._on_retry()
+            await trio.sleep(self._rng.uniform(*PAUSE_S))
+        return reply
+
+    async def _try(self, operation: list[object]) -> bytes | None:
+        try:
+            reply = await self._rpc.call(self._address, int(Method.WRITE), operation, gid=GID, timeout_s=TRY_S)
+        except CallFailed:
+            self._address = self._rng.choice(self._addresses)
+            return None
+        if type(reply) is bytes:
+            return reply
+        hint = reply[2] if reply[:1] == [Code.NOT_LEADER] and len(reply) > 2 else None
+        self._address = hint if isinstance(hint, str) else self._rng.choice(self._addresses)
+        return None
+
+
+async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
+    """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
+    statuses: dict[str, dict[str, object]] = {}
+    with trio.move_on_after(limit_s):
+        while True:
+            statuses = await peer_statuses(rpc, addresses, 1.0)
+            if len(statuses) == len(addresses) and len({str(s["applied"]) for s in statuses.values()}) == 1:
+                hashes = {name: str(status["state_hash"]) for name, status in statuses.items()}
+                same = len(set(hashes.values())) == 1
+                return "" if same else f"peers that have applied the same commands have different states: {hashes}"
+            await trio.sleep(0.05)
+    applied = {name: status["applied"] for name, status in statuses.items()}
+    return f"{limit_s:.0f} s after the last command, not all peers have applied it: {applied}"
+
+
+class ProcessGroup(ProcessCluster):
+    """A group of real processes that run your own state machine. It runs inside a `with` or `async with` block like a
+    `ProcessCluster`, and has the same methods for its peers `server-0-0`, `server-0-1` and so on."""
+
+    def __init__(self, folder: Path, machine: type[StateMachine], replicas: int = 3) -> None:
+        super().__init__(folder, ctrl_peers=replicas)
+        self._local = RunsMachine(folder)
+        self._local.machine = machine
+
+    async def call(self, command: bytes, deadline_s: float = ANSWER_S) -> bytes:
+        """Send a command until there is a reply, and return that. The command takes effect exactly once.
+
+        Raises `ClusterError` if a peer has ended because of an error, or if there is no reply after `deadline_s`. The
+        command may then have taken effect.
+        """
+        async with TcpRpcClient(token=find_token()) as rpc:
+            client = CommandClient(rpc, self.controllers, SystemRandom(), self._need_no_deaths)
+            with trio.move_on_after(deadline_s):
+                return await client.call(command)
+        raise ClusterError(f"no reply to {command!r:.80} after {deadline_s:.0f} s")
+
+    async def check_states(self) -> None:
+        """Wait until all peers have applied the same commands, and check that their states are equal. All peers must be up.
+        Raises `AssertionError`."""
+        async with TcpRpcClient(token=find_token()) as rpc:
+            wrong = await equal_states(rpc, self.addresses())
+        assert not wrong, wrong
+
+    def _need_no_deaths(self) -> None:
+        if deaths := self._local.deaths():
+            raise ClusterError("; ".join(deaths))
