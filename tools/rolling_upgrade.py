@@ -21,8 +21,8 @@ from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.cluster.peer_calls import cluster_status, controller_client, group_levels, network
+from shardkv.tools.cluster.processes import has_data
 from shardkv.tools.cluster.settings import Manifest, read_settings
-from shardkv.tools.serve import has_data
 
 LEARN_S = 5.0
 """How long to wait until the followers know the new level, too."""

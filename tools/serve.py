@@ -198,6 +198,7 @@ def _serve(
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
+    from shardkv.tools.cluster.processes import data_lost_text, has_data
 
     spec = replace(settings.spec(), view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND)
     spec = replace(spec, certificate=certificate, failpoints=failpoints is not None)
@@ -280,22 +281,6 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
         if stop.is_set():
             scope.cancel()
         stop.set()
-
-
-def has_data(directory: Path) -> bool:
-    """Whether a peer's data directory exists and is not empty."""
-    try:
-        return any(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-
-
-def data_lost_text(name: str, directory: Path) -> str:
-    """The message about a peer whose data directory is missing or empty."""
-    return (
-        f"{name}: its data directory {directory} is missing or empty. If you have it, put it back as it was. If it is lost, "
-        f"run `shardkv peer replace {name} --dir {directory.parent}`"
-    )
 
 
 def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> int:

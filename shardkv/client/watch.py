@@ -1,8 +1,8 @@
 """Watch keys from a client: first their present state, then every change.
 
-The client keeps one request open for each shard. The peer answers it when something has changed (`shardkv.machine.watches`). The
-next request of a shard leaves when the caller has taken all changes, so a slow caller gets only the newest state of each
-key, and nothing piles up.
+The client keeps one request open for each shard. The peer answers it when something has changed
+(`shardkv.machine.watches`). The next request of a shard leaves when the caller has taken all changes, so a slow caller gets
+only the newest state of each key, and nothing piles up.
 
 A peer remembers only the last changes of a shard, of all its keys together. So a watch keeps the version of each key that
 its caller has. If a peer cannot continue at its position, the watch reads the keys of this shard again, and passes on

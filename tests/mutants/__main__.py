@@ -10,8 +10,9 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, fail, json_option, put_out, put_table, tell
+from shardkv.tools.cli.common import json_option, put_out, put_table, tell
 from shardkv.tools.cli.main import main
+from shardkv.tools.failure import NEGATIVE, fail
 from tests.mutants import table
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from shardkv.tools.failure import Failure
 from tests.mutants import table
 from tests.mutants.__main__ import mutants
 from tests.mutants.catalogue import MUTANTS
@@ -100,8 +101,8 @@ def test_the_command_lists_and_refuses_strangers() -> None:
     listed = runner.invoke(mutants, ["--list", "--json"])
     rows = [json.loads(line) for line in listed.output.splitlines()]
     assert [row["name"] for row in rows] == list(MUTANTS)
-    stranger = runner.invoke(mutants, ["no-such-bug"])
-    assert stranger.exit_code == 2 and "no planted bug" in stranger.output
+    stranger = runner.invoke(mutants, ["no-such-bug"]).exception
+    assert isinstance(stranger, Failure) and stranger.exit_code == 2 and "no planted bug" in stranger.message
 
 
 def test_the_production_code_knows_nothing_of_mutants() -> None:

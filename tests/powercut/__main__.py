@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, put_out, tell
+from shardkv.tools.cli.common import json_option, put_out, tell
 from shardkv.tools.cli.main import main
 from shardkv.tools.cli.powercut import failure_lines, progress
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.powercut.campaign import Report

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.failure import Failure
 from shardkv.tools.powercut.campaign import Recoverers, Task, recoverers
 from shardkv.tools.powercut.disk import Contents, Tree
 from tests.powercut.__main__ import powercut as command
@@ -115,5 +116,5 @@ def test_wrong_calls_are_told_in_one_line(tmp_path: Path) -> None:
         (("--recording", str(tmp_path), "store"), "give no target"),
         (("--recording", str(tmp_path)), "No such file"),
     ):
-        result = CliRunner().invoke(command, [*words])
-        assert result.exit_code in (2, 3) and text in result.output, result.output
+        failure = CliRunner().invoke(command, [*words]).exception
+        assert isinstance(failure, Failure) and failure.exit_code in (2, 3) and text in failure.message, failure

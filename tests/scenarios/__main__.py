@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, fail, json_option, put_out, put_table, tell
+from shardkv.tools.cli.common import json_option, put_out, put_table, tell
 from shardkv.tools.cli.main import main
+from shardkv.tools.failure import NEGATIVE, fail
 
 if TYPE_CHECKING:
     from tests.scenarios.catalogue import Result

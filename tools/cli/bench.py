@@ -14,20 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.tools.bench import workload
-from shardkv.tools.cli.common import (
-    NEGATIVE,
-    USAGE,
-    Group,
-    fail,
-    json_option,
-    one_line_errors,
-    put_out,
-    put_table,
-    run,
-    tell,
-    told_to_end,
-    warn,
-)
+from shardkv.tools.cli.common import Group, json_option, one_line_errors, put_out, put_table, run, tell, told_to_end
+from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.bench.report import Report

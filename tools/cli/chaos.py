@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from shardkv.tools.cli.common import USAGE, fail, json_option, put_out, put_table, run, tell, told_to_end
+from shardkv.tools.cli.common import json_option, put_out, put_table, run, tell, told_to_end
+from shardkv.tools.failure import USAGE, fail
 
 if TYPE_CHECKING:
     import trio

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, named_object, put_out, warn
+from shardkv.tools.cli.common import json_option, named_object, put_out
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.checker.history import Op

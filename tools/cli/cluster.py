@@ -14,11 +14,8 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import (
-    UNREACHABLE,
-    USAGE,
     Group,
     dir_option,
-    fail,
     json_option,
     one_line_errors,
     put_out,
@@ -28,6 +25,7 @@ from shardkv.tools.cli.common import (
     told_to_end,
 )
 from shardkv.tools.cli.legacy import RenamedOption
+from shardkv.tools.failure import UNREACHABLE, USAGE, fail
 from shardkv.tools.legacy.names import with_old_keys
 
 WARN_DAYS = 30

@@ -16,35 +16,31 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+
+from shardkv.tools.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
 
-NEGATIVE, USAGE, UNREACHABLE, MAYBE = 1, 2, 3, 4
 INTERRUPTED = 130
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class Failure(click.ClickException):
-    """Ends a command with one line on standard error and an exit code."""
+class _ShownFailure(click.ClickException):
+    """A `Failure` as click knows it."""
 
-    def __init__(self, text: str, code: int) -> None:
-        super().__init__(" ".join(text.split()))
-        self.exit_code = code  # type: ignore[misc]  # of each failure its own
+    def __init__(self, failure: Failure) -> None:
+        super().__init__(failure.message)
+        self.exit_code = failure.exit_code  # type: ignore[misc]  # of each failure its own
 
     def show(self, file: Any = None) -> None:
         """Write the line."""
         click.echo(f"shardkv: {self.message}", file=file, err=file is None)
-
-
-def fail(text: str, code: int) -> NoReturn:
-    """End the command with a line and an exit code."""
-    raise Failure(text, code)
 
 
 @contextmanager
@@ -138,6 +134,13 @@ class Commands(click.Group):
         self.package = package
         self.sections = sections
         self._places = {name: place for commands in sections.values() for name, (place, _) in commands.items()}
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run a command. Whoever runs click then shows its `Failure`."""
+        try:
+            return super().invoke(ctx)
+        except Failure as failure:
+            raise _ShownFailure(failure) from failure
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """The names, in the order of the table."""
@@ -247,11 +250,6 @@ def tell(line: str) -> None:
     """A step that a person waits for; nothing if nobody looks."""
     if sys.stderr.isatty():
         click.echo(f"  {line}", err=True)
-
-
-def warn(line: str) -> None:
-    """One line on standard error."""
-    click.echo(f"shardkv: {line}", err=True)
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardkv.tools.cli.common import USAGE, Group, client_options, fail, one_line_errors, put_out, run, seeds_of, warn
+from shardkv.tools.cli.common import Group, client_options, one_line_errors, put_out, run, seeds_of
+from shardkv.tools.failure import USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient

@@ -22,8 +22,8 @@ from shardkv.tools.cli.common import (
     seeds_of,
     tell,
     text_fields,
-    warn,
 )
+from shardkv.tools.failure import warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options

@@ -12,7 +12,8 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, fail, json_option, put_out, put_table, run
+from shardkv.tools.cli.common import json_option, put_out, put_table, run
+from shardkv.tools.failure import NEGATIVE, fail
 
 OTHERS = {
     3: (

@@ -9,7 +9,8 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import UNREACHABLE, Commands, fail
+from shardkv.tools.cli.common import Commands
+from shardkv.tools.failure import UNREACHABLE, fail
 
 # --- options ---------------------------------------------------------------------------------------------------------
 

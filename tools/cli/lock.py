@@ -16,9 +16,10 @@ import click
 import trio
 
 from shardkv.errors import LockLost
-from shardkv.tools.cli.common import UNREACHABLE, USAGE, fail, json_option, place_options, raw, warn
+from shardkv.tools.cli.common import json_option, place_options, raw
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cluster.processes import open_process
+from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client

@@ -7,8 +7,9 @@ import sys
 
 import click
 
-from shardkv.tools.cli.common import INTERRUPTED, UNREACHABLE, USAGE, warn
+from shardkv.tools.cli.common import INTERRUPTED
 from shardkv.tools.cli.legacy import WithOldCommands
+from shardkv.tools.failure import UNREACHABLE, USAGE, Failure, warn
 
 SECTIONS = {
     "Run a cluster": {
@@ -112,6 +113,9 @@ def main(command: click.Command = cli) -> None:
             raise
         warn(error.msg)
         sys.exit(UNREACHABLE)
+    except Failure as error:
+        warn(error.message)
+        sys.exit(error.exit_code)
     except click.ClickException as error:
         error.show()
         sys.exit(error.exit_code)

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, put_out, tell
+from shardkv.tools.cli.common import json_option, put_out, tell
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.powercut.campaign import Recorded, Report

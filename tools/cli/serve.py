@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import USAGE, fail, json_option, one_line_errors, put_out
+from shardkv.tools.cli.common import json_option, one_line_errors, put_out
+from shardkv.tools.failure import USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.settings import Manifest

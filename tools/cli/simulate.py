@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import fail, json_option, named_object, put_out, tell
+from shardkv.tools.cli.common import json_option, named_object, put_out, tell
+from shardkv.tools.failure import fail
 
 if TYPE_CHECKING:
     from shardkv.tools.swarm.campaign import Report

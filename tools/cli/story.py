@@ -6,7 +6,8 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import fail, json_option, one_line_errors, put_out
+from shardkv.tools.cli.common import json_option, one_line_errors, put_out
+from shardkv.tools.failure import fail
 
 
 @click.command()

@@ -6,19 +6,8 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import (
-    NEGATIVE,
-    UNREACHABLE,
-    Failure,
-    dir_option,
-    fail,
-    json_option,
-    one_line_errors,
-    put_out,
-    run,
-    seeds_of,
-    tell,
-)
+from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run, seeds_of, tell
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, fail
 
 
 @click.command()

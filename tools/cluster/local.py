@@ -52,7 +52,9 @@ from shardkv.tools.cluster.processes import (
     LockHeld,
     PeerProcess,
     ProcessError,
+    data_lost_text,
     free_ports,
+    has_data,
     last_error,
     take_lock,
 )
@@ -69,7 +71,6 @@ from shardkv.tools.cluster.settings import (
     write_manifest,
 )
 from shardkv.tools.legacy.names import layout_fields, with_old_members
-from shardkv.tools.serve import data_lost_text, has_data
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.folder_source import FolderSource

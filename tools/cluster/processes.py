@@ -394,3 +394,19 @@ def _open_files(pid: int) -> set[str]:
             with suppress(OSError):
                 found.add(str(file.readlink()))
     return found
+
+
+def has_data(directory: Path) -> bool:
+    """Whether a peer's data directory exists and is not empty."""
+    try:
+        return any(directory.iterdir())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
+def data_lost_text(name: str, directory: Path) -> str:
+    """The message about a peer whose data directory is missing or empty."""
+    return (
+        f"{name}: its data directory {directory} is missing or empty. If you have it, put it back as it was. If it is lost, "
+        f"run `shardkv peer replace {name} --dir {directory.parent}`"
+    )

@@ -22,8 +22,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, Failure, warn
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.cross_check import cross_check
 from shardkv.tools.inspect.words import Row
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from shardkv.tools.cli.common import NEGATIVE, fail
+from shardkv.tools.failure import NEGATIVE, fail
 from shardkv.tools.inspect.timeline import PeerTrace, entries_told, journal_events
 from shardkv.tools.inspect.words import clock
 

@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from shardkv.tools.cli.common import USAGE, fail
+from shardkv.tools.failure import USAGE, fail
 from shardkv.tools.inspect.reader import ask, read_each
 from shardkv.tools.inspect.words import Row, clock, ranges, span
 

@@ -8,6 +8,8 @@ Nothing here warns, and no help or tutorial shows it. New code uses none of it.
     imports    the top-level names `tools`, `store`, `raftlog` and `ctrler`; `shardkv.legacy` turns them on
     sim, chaos what the old modules had, and today's modules do not
 
-Old options and commands are in `shardkv.tools.cli.legacy`. The client may not import `tools`, so it has four old forms itself: `shardkv.Clerk`, its `page`,
+Old options and commands are in `shardkv.tools.cli.legacy`.
+
+The client may not import `tools`, so it has four old forms itself: `shardkv.Clerk`, its `page`,
 `connect(addresses=...)`, and `ShardConfig.keeping` without `stay`.
 """

@@ -6,13 +6,14 @@
     faults   random faults
     tcp, udp, sockets, names   what programs see of it
     files, file_calls    a host's files, and what a crash leaves of them
+    virtual_time   the clock of a world
     clocks   clocks of hosts that run too fast or too slow
     tasks    stop and end a host's tasks from outside
     standins what replaces clocks, chance, threads and processes inside of a world
     report   what a person needs to understand a failure
 
-It imports Trio, what Trio itself needs, the standard library, and three modules of ours for which the same holds
-(`shardkv.tools.simnet.virtual_time`, `shardkv.tools.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
+It imports Trio, what Trio itself needs, the standard library, and two modules of ours for which the same holds
+(`shardkv.tools.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
 its own.
 """
 

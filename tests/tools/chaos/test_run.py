@@ -21,7 +21,7 @@ from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import ForgetfulDisk
 from shardkv.tools.chaos.run import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, run_chaos, summary
 from shardkv.tools.checker.history import read_history
-from shardkv.tools.cli.chaos import chaos
+from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.inspect import reader
 from tests.tools.inspect.small_peer import make_peer
@@ -45,7 +45,7 @@ def test_a_run_passes_and_leaves_a_report_and_no_cluster(tmp_path: Path) -> None
     report = tmp_path / "report"
     sizes = ["--peers", "1", "--groups", "1", "--clients", "4"]
     words = [*sizes, "--cycles", "1", "--seed", "5", "--json", "--report", str(report)]
-    done = CliRunner().invoke(chaos, [*words, "--faults", "kill-leader,partition-isolate,slow-links,leave-join"])
+    done = CliRunner().invoke(cli, ["chaos", *words, "--faults", "kill-leader,partition-isolate,slow-links,leave-join"])
     assert done.exit_code == 0, done.output
     found = json.loads(done.output)
     assert found["verdict"] == PASSED and found["acknowledged_writes"] > 0
@@ -206,7 +206,7 @@ def test_a_peer_that_cannot_come_back_is_told_as_no_convergence(tmp_path: Path) 
 
 
 def test_the_faults_are_listed_with_what_they_need() -> None:
-    done = CliRunner().invoke(chaos, ["--list", "--json", "--faults", "disk"])
+    done = CliRunner().invoke(cli, ["chaos", "--list", "--json", "--faults", "disk"])
     rows = [json.loads(line) for line in done.output.splitlines()]
     assert {row["kind"] for row in rows} == {"disk"} and all(row["needs"] for row in rows)
 
@@ -218,15 +218,15 @@ def test_reports_are_summed_and_one_that_failed_fails_them_all(tmp_path: Path) -
         outcome.metrics["a wait"] = [float(len(cycles))]
         (tmp_path / name).mkdir()
         (tmp_path / name / "report.json").write_text(json.dumps(summary(outcome)))
-    one = CliRunner().invoke(chaos, ["--json", "--sum", str(tmp_path / "a")])
+    one = CliRunner().invoke(cli, ["chaos", "--json", "--sum", str(tmp_path / "a")])
     assert one.exit_code == 0 and json.loads(one.output)["verdict"] == "passed"
-    both = CliRunner().invoke(chaos, ["--json", "--sum", str(tmp_path / "a"), "--sum", str(tmp_path / "b")])
+    both = CliRunner().invoke(cli, ["chaos", "--json", "--sum", str(tmp_path / "a"), "--sum", str(tmp_path / "b")])
     found = json.loads(both.output)
     assert both.exit_code == 1
     assert (found["runs"], found["lasted_s"], found["cycles"]) == (2, 180.0, {"kill-one": 1, "move": 5})
     assert found["measured"] == {"a wait": {"count": 2, "sum": 3.0, "max": 2.0}}
     assert found["findings"] == [f"{tmp_path / 'b'}: something"]
-    told = CliRunner().invoke(chaos, ["--sum", str(tmp_path / "a"), "--sum", str(tmp_path / "b")])
+    told = CliRunner().invoke(cli, ["chaos", "--sum", str(tmp_path / "a"), "--sum", str(tmp_path / "b")])
     assert "2 runs, 3.0 minutes" in told.output and "kill-one" in told.output
 
 
@@ -240,5 +240,5 @@ def test_reports_are_summed_and_one_that_failed_fails_them_all(tmp_path: Path) -
     ],
 )
 def test_a_wrong_call_is_told_in_a_line(words: list[str], text: str) -> None:
-    done = CliRunner().invoke(chaos, words)
+    done = CliRunner().invoke(cli, ["chaos", *words])
     assert done.exit_code == 2 and text in done.output

@@ -19,7 +19,7 @@ from click.testing import CliRunner
 from shardkv.tools.chaos.run import PASSED, ChaosOutcome, ChaosPlan, run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call, load_system
-from shardkv.tools.cli.chaos import chaos
+from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import ROOT, ProcessError
 from shardkv.tools.proxy import CUT
 
@@ -190,7 +190,7 @@ def test_a_wrong_name_is_told_in_a_line(tmp_path: Path, monkeypatch: pytest.Monk
     ):
         with pytest.raises(NoSystem, match=words):
             load_system(name)
-        assert CliRunner().invoke(chaos, ["--system", name]).exit_code == 2
+        assert CliRunner().invoke(cli, ["chaos", "--system", name]).exit_code == 2
 
 
 async def test_a_signal_reaches_the_children_of_a_command(tmp_path: Path) -> None:

@@ -16,11 +16,12 @@ from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.admin import WRITES_LOST
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.cluster import _lines
-from shardkv.tools.cli.common import Failure, one_line_errors, printable, text_fields
+from shardkv.tools.cli.common import one_line_errors, printable, text_fields
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.peer_calls import group_leaders
 from shardkv.tools.cluster.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.tools.failure import Failure
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -14,7 +14,7 @@ import pytest
 
 from shardkv.protocol import Freeze
 from shardkv.raftlog.types import LogId
-from shardkv.tools.cli.common import Failure
+from shardkv.tools.failure import Failure
 from shardkv.tools.inspect.shiviz import HostEvent, ordered
 from shardkv.tools.inspect.timeline import Configuration, PeerTrace, events
 from shardkv.tools.inspect.timeline_page import page

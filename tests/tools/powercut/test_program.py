@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from shardkv.tools.cli.powercut import powercut
+from shardkv.tools.cli.main import cli
 
 SAVE = """
 import os, sys
@@ -42,7 +42,7 @@ def run(folder: Path, *words: str) -> tuple[int, str]:
     (folder / "save.py").write_text(SAVE)
     (folder / "check.py").write_text(CHECK)
     (folder / "document").write_text("0" * 600)
-    done = CliRunner().invoke(powercut, words)
+    done = CliRunner().invoke(cli, ["powercut", *words])
     assert done.exception is None or isinstance(done.exception, SystemExit), done.exception
     return done.exit_code, done.output
 

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, USAGE, fail, json_option, put_out, warn
+from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import places, show
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
 from shardkv.tools.inspect.reader import ask, read_each
 from shardkv.tools.inspect.timeline import (

@@ -15,9 +15,10 @@ import click
 
 from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
-from shardkv.tools.cli.common import NEGATIVE, UNREACHABLE, json_option, put_out, put_table, warn
+from shardkv.tools.cli.common import json_option, put_out, put_table
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, places
 from shardkv.tools.cli.legacy import FIRST, log_options
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each, verify_places
 from shardkv.tools.inspect.words import Row
 

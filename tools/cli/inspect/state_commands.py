@@ -10,9 +10,10 @@ from typing import Any
 import click
 
 from shardkv.config import MAX_SHARDS
-from shardkv.tools.cli.common import NEGATIVE, json_option
+from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
+from shardkv.tools.failure import NEGATIVE
 from shardkv.tools.inspect.reader import ask
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock
 from shardkv.tools.legacy.names import with_old_keys
