@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from tests import layer_rules, tidy_rules
+from tests.layer_rules import click_is_only_in_the_command_line, layers_are_kept, no_import_circles
 from tests.tidy_rules import (
     FILE_LINES_MAX,
     FUNCTION_LINES_MAX,
     LMDB_MODULE,
     PURE_MODULES,
-    RULES,
     Rule,
     Tree,
     docstrings_are_there,
@@ -31,6 +32,8 @@ from tests.tidy_rules import (
 )
 
 CHECKOUT = Path(__file__).resolve().parent.parent
+
+RULES = (*tidy_rules.RULES, *layer_rules.RULES)
 
 Files = dict[str, str]
 
@@ -113,6 +116,28 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         "store/a.py:3:",
     ),
     (imports_go_down, {"shardkv/a.py": HEAD + "from shardkv import legacy\n"}, "shardkv/a.py:2:"),
+    (layers_are_kept, {"tools/new.py": HEAD}, "tools/new.py:1:"),
+    (
+        layers_are_kept,
+        {"shardkv/client/a.py": HEAD + "from shardkv.peer import host\n", "shardkv/peer/host.py": HEAD},
+        "shardkv/client/a.py:2:",
+    ),
+    (
+        layers_are_kept,
+        {"shardkv/client/a.py": HEAD + "import shardkv.machine.b\n", "shardkv/machine/b.py": HEAD},
+        "shardkv/client/a.py:2:",
+    ),
+    (
+        layers_are_kept,
+        {"tools/inspect/a.py": HEAD + "def _f():\n    from shardkv.tools.cli.b import c\n", "tools/cli/b.py": HEAD},
+        "tools/inspect/a.py:3:",
+    ),
+    (
+        no_import_circles,
+        {"store/a.py": HEAD + "from . import b\n", "store/b.py": HEAD + "if TYPE_CHECKING:\n    from .a import X\n"},
+        "store/a.py:1:",
+    ),
+    (click_is_only_in_the_command_line, {"tools/demo.py": HEAD + "import click\n"}, "tools/demo.py:2:"),
     (there_is_one_import_name, {"tools/a.py": HEAD + "import store\n"}, "tools/a.py:2:"),
     (there_is_one_import_name, {"tests/a.py": "from store import x\n"}, "tests/a.py:1:"),
     (there_is_one_import_name, {"tools/x.py": HEAD, "Makefile": "a:\n\tpython -m tools.x\n"}, "Makefile:2:"),

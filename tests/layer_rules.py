@@ -1,0 +1,114 @@
+"""The order of the layers inside `shardkv/` and `tools/`, and the rule against import circles.
+
+Every import counts: also one inside a function, and one that only the type checker reads.
+"""
+
+from collections.abc import Iterator
+
+from tests.tidy_rules import Source, Tree
+
+# From the ground up. A part imports itself and the lines above it, but no other part of its own line.
+LAYERS = {
+    "shardkv": (
+        "version errors places",
+        "config compiled",
+        "protocol",
+        "arguments",
+        "txn",
+        "machine client",
+        "redis",
+        "peer",
+        "embedded client_watch lock",
+    ),
+    "tools": (
+        "cuts page workers failure legacy.names legacy.machine",
+        "checker cluster watchers_and_holders",
+        "serve inspect powercut proxy",
+        "machines simnet demo migration rolling_upgrade",
+        "sim",
+        "chaos bench swarm stories pytest_plugin",
+        "legacy",
+        "cli",
+    ),
+}
+
+# Imports against the order, and circles by their first module, that are still to be removed.
+PENDING = (
+    *("tools/cluster/local.py:", "tools/legacy/names.py:", "raftlog/integrity.py:", "shardkv/peer/admin.py:"),
+    *("shardkv/client/api.py:", "shardkv/redis/connection.py:", "store/engine.py:", "tools/chaos/page.py:"),
+    *("tools/pytest_plugin/network.py:", "tools/sim/client.py:", "tools/simnet/"),
+)
+
+
+def imported(tree: Tree) -> Iterator[tuple[Source, int, Source]]:
+    """Each import of one of our modules by another one: who, in which line, and what."""
+    by_module = {source.module: source for source in tree.houses}
+    for source in tree.houses:
+        for found in source.imports:
+            target = by_module.get(f"{found.module}.{found.name}") or by_module.get(found.module)
+            if target is not None and target is not source:
+                yield source, found.line, target
+
+
+def layer_of(source: Source) -> tuple[int, str] | None:
+    """The line in `LAYERS`, and the part. The longer name wins."""
+    name = source.path.removesuffix(".py").replace("/", ".").partition(".")[2]
+    found = [
+        (number, part)
+        for number, line in enumerate(LAYERS[source.house])
+        for part in line.split()
+        if f"{name}.".startswith(f"{part}.")
+    ]
+    return max(found, key=lambda layer: len(layer[1]), default=None)
+
+
+def has_layers(source: Source) -> bool:
+    """Not the modules that only collect names for users."""
+    return source.house == source.top and source.top in LAYERS and source.path != f"{source.top}/__init__.py"
+
+
+def layers_are_kept(tree: Tree) -> list[str]:
+    wrong = [
+        source.found(1, "has no place in LAYERS")
+        for source in tree.houses
+        if has_layers(source) and not layer_of(source)
+    ]
+    for source, line, target in imported(tree):
+        if has_layers(source) and has_layers(target) and source.top == target.top:
+            own, other = layer_of(source), layer_of(target)
+            if own and other and own != other and other[0] >= own[0]:
+                wrong.append(source.found(line, f"{own[1]} imports {other[1]}, which is not below it"))
+    return [line for line in wrong if not line.startswith(PENDING)]
+
+
+def no_import_circles(tree: Tree) -> list[str]:
+    """One line for each set of modules that reach each other."""
+    edges: dict[str, set[str]] = {source.path: set() for source in tree.houses}
+    for source, _, target in imported(tree):
+        edges[source.path].add(target.path)
+    reached = {path: reachable(edges, path) for path in edges}
+    circles = {tuple(sorted(other for other in reached[path] if path in reached[other])) for path in edges}
+    wrong = [f"{first}:1: in an import circle with {', '.join(rest)}" for first, *rest in sorted(circles - {()})]
+    return [line for line in wrong if not line.startswith(PENDING)]
+
+
+def reachable(edges: dict[str, set[str]], start: str) -> set[str]:
+    seen: set[str] = set()
+    waiting = [start]
+    while waiting:
+        new = edges[waiting.pop()] - seen
+        seen |= new
+        waiting.extend(new)
+    return seen
+
+
+def click_is_only_in_the_command_line(tree: Tree) -> list[str]:
+    return [
+        source.found(found.line, "only tools/cli imports click")
+        for source in tree.houses
+        for found in source.imports
+        if found.top == "click" and not source.path.startswith("tools/cli/")
+    ]
+
+
+RULES = (layers_are_kept, no_import_circles, click_is_only_in_the_command_line)
