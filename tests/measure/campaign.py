@@ -1,4 +1,4 @@
-"""The campaign's part of docs/simulation.md, in Markdown, from what `shardkv simulate --json` printed:
+"""One line that sums up a campaign, for docs/simulation.md, from what `shardkv simulate --json` printed:
 
 shardkv simulate --seeds 3000 --json > campaign.jsonl
 python -m tests.measure.campaign campaign.jsonl
@@ -14,40 +14,16 @@ from typing import Any
 
 from shardkv.tools.swarm.faults import FAULTS
 
-KINDS = {
-    "fault": "Faults that took place",
-    "core": "Rare branches of the core",
-    "change": "Changes of the configuration",
-    "client": "What clients were told",
-    "world": "What worlds were like",
-}
-"""The kinds of marks, in the order of the page."""
 
-
-def campaign_page(lines: Iterable[str]) -> str:
-    """The sums over the seeds, then how often each mark was reached. A seed that comes twice counts once; the sums that the
-    command itself printed are passed over. Raises `ValueError` for a fault that no seed has reached: the page would claim
-    what was not tried."""
-    seeds = {row["seed"]: row for row in map(json.loads, lines) if "seed" in row}
-    times: dict[str, int] = {}
-    within: dict[str, int] = {}
-    for row in seeds.values():
-        for name, count in row["marks"].items():
-            times[name] = times.get(name, 0) + count
-            within[name] = within.get(name, 0) + 1
-    missing = sorted(name for name in FAULTS if f"fault: {name}" not in times)
+def summary(lines: Iterable[str]) -> str:
+    """The sums over the seeds. A seed that comes twice counts once; the sums that the command itself printed are passed
+    over. Raises `ValueError` for a fault that no seed has reached: the line would claim what was not tried."""
+    rows = list({row["seed"]: row for row in map(json.loads, lines) if "seed" in row}.values())
+    reached = {name for row in rows for name in row["marks"]}
+    missing = sorted(name for name in FAULTS if f"fault: {name}" not in reached)
     if missing:
         raise ValueError(f"no seed reached {', '.join(missing)}")
-    parts = [_sums(list(seeds.values()))]
-    for kind, title in KINDS.items():
-        rows = [f"| {title} | times | seeds |", "|---|--:|--:|"]
-        rows += [
-            f"| {name.partition(': ')[2]} | {times[name]:,} | {within[name]:,} |"
-            for name in sorted(times)
-            if name.startswith(f"{kind}: ")
-        ]
-        parts.append("\n".join(rows))
-    return "\n\n".join(parts)
+    return _sums(rows)
 
 
 def _sums(rows: list[dict[str, Any]]) -> str:
@@ -68,4 +44,4 @@ def _read(names: list[str]) -> Iterable[str]:
 
 
 if __name__ == "__main__":
-    print(campaign_page(_read(sys.argv[1:])))
+    print(summary(_read(sys.argv[1:])))

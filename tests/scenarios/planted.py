@@ -1,7 +1,7 @@
 """Bugs, and the scenarios that must fail with each.
 
-`python -m tests.scenarios.planted [BUG...]` plays each scenario with its bug and prints the rows of the table in
-docs/scenarios.md. Exit code 1 if one passes. Slow code is not among them: it takes no virtual time.
+`python -m tests.scenarios.planted [BUG...]` plays each scenario with its bug and prints a row of a table for each bug.
+Exit code 1 if one passes. Slow code is not among them: it takes no virtual time.
 """
 
 from __future__ import annotations

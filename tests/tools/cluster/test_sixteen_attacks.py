@@ -1,4 +1,4 @@
-"""The sixteen attacks of SECURITY.md, each by the operator, by a program that may write, and by a stranger.
+"""Sixteen attacks, each by the operator, by a program that may write, and by a stranger.
 
 All share one cluster, and attack the leader of its group of three. That peer has low limits, so that small bursts reach
 them. A peer logs at most `TROUBLES_MAX` different reasons in ten seconds, and these tests cause nearly so many.

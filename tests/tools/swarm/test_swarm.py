@@ -22,7 +22,7 @@ from shardkv.tools.swarm.nemesis import Fault, cut_off
 from shardkv.tools.swarm.run import OPERATIONS, SAFETY_S, NoConvergence, Outcome, Run, follows, judge, play
 from shardkv.tools.swarm.shape import draw
 from shardkv.tools.swarm.story import Story
-from tests.measure.campaign import campaign_page
+from tests.measure.campaign import summary
 from tests.tools.seen import Seen
 
 QUICK = 17, 1015
@@ -193,17 +193,16 @@ def test_the_command_says_its_sums_and_refuses_contradictions() -> None:
     assert events.exit_code == 2 and "go with --seed" in events.output
 
 
-def test_the_page_of_a_campaign_counts_each_seed_once_and_claims_no_fault_that_was_not_tried() -> None:
+def test_the_summary_of_a_campaign_counts_each_seed_once_and_claims_no_fault_that_was_not_tried() -> None:
     marks = {f"fault: {name}": 2 for name in FAULTS}
     one = {"seed": 4, "verdict": "passed", "virtual_s": 1800.0, "cpu_s": 1.0, "operations": 250, "steps": 9}
     rows = [{**one, "marks": marks}, {**one, "marks": marks}, {"seeds": 2}]
     rows.append({**one, "seed": 7, "verdict": "violation", "marks": {"fault: pause": 1, "world: loss": 1}})
-    page = campaign_page(map(json.dumps, rows))
-    assert "2 seeds (4 to 7), 1.0 virtual hours, 500 operations" in page and "Failed: 7." in page
-    assert "| pause | 3 | 2 |" in page and "| loss | 1 | 1 |" in page
+    line = summary(map(json.dumps, rows))
+    assert "2 seeds (4 to 7), 1.0 virtual hours, 500 operations" in line and "Failed: 7." in line
     del marks["fault: ring"]
     with pytest.raises(ValueError, match="no seed reached ring"):
-        campaign_page(map(json.dumps, rows))
+        summary(map(json.dumps, rows))
 
 
 def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() -> None:
