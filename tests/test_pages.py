@@ -66,7 +66,6 @@ NOT_RUN = {
         "python -m tests.measure.follow_cost",
     ),
     "minutes; `make simulate` runs `--few`, the page's first hunt is short": (
-        "python -m tests.mutants half-is-a-quorum",
         "python -m tests.mutants --table",
         "python -m tests.mutants --few",
         "python -m tests.mutants --no-invariants",

@@ -1,4 +1,4 @@
-"""The pages of results speak of everything that there is to be played."""
+"""Every planted bug was found, and the pages count what there is to be played."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ DOCS = Path(__file__).resolve().parent.parent / "docs"
 
 
 def test_every_planted_bug_was_found() -> None:
-    rows = read((DOCS / "planted-bugs.md").read_text())
+    rows = read()
     assert list(rows) == list(MUTANTS) and all(row.seed is not None for row in rows.values())
 
 
-def test_the_page_says_how_many_scenarios_there_are() -> None:
+def test_the_pages_say_how_many_bugs_and_scenarios_there_are() -> None:
+    assert f"all {len(MUTANTS)} bugs" in (DOCS / "planted-bugs.md").read_text()
     assert f"all {len(entries())} tests and variants" in (DOCS / "scenarios.md").read_text()

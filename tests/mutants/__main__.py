@@ -23,9 +23,7 @@ from tests.mutants import table
 @click.option("--first", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
 @click.option("--jobs", type=click.IntRange(1), help="Processes at once.  [default: one per core]")
 @click.option("--no-invariants", is_flag=True, help="Judge by the clients' histories alone.")
-@click.option(
-    "--table", "renew", is_flag=True, help="Renew the table of docs/planted-bugs.md; goes on where it was ended."
-)
+@click.option("--table", "renew", is_flag=True, help="Renew tests/mutants/found.jsonl; goes on where it was ended.")
 @click.option("--few", is_flag=True, help="Only three that many seeds find, others at each commit: for CI.")
 @click.option("--scenarios", is_flag=True, help="Play the labs' scenarios without faults instead: which ones fail?")
 @json_option
@@ -94,7 +92,7 @@ def _list(names: list[str], as_json: bool) -> None:
 
     for name in names:
         row = {"name": name, "source": MUTANTS[name].source, "why": MUTANTS[name].why}
-        put_out(row) if as_json else click.echo(f"{name}: {row['why']} ({row['source']})")
+        put_out(row) if as_json else click.echo(MUTANTS[name].described())
 
 
 def _told(row: dict[str, Any]) -> str:

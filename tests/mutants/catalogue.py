@@ -1,5 +1,5 @@
-"""The planted bugs, each one that somebody had: from threads and post-mortems of other systems, the paper's known pitfalls,
-what implementers of the labs report, and what our own simulation found in us.
+"""The planted bugs. Their sources: the Raft paper is Ongaro and Ousterhout, "In Search of an Understandable Consensus
+Algorithm" (2014); the thesis is Ongaro, "Consensus: Bridging Theory and Practice" (2014); the others are on GitHub.
 
 `RAFT` has those of the Raft core, its log and its snapshots, `MACHINES` those of state machines, sessions, shards, clients
 and rights, and `CONTROLLERS` those of shards on the move and of the controllers.
@@ -13,7 +13,6 @@ from tests.mutants.raft_bugs import RAFT
 MACHINES = (
     Mutant(
         "waiter-by-index-alone",
-        "scenarios 5; the labs' classic",
         "whoever waits at an index is answered by whatever entry is committed there",
         (
             Edit(
@@ -36,7 +35,6 @@ MACHINES = (
     ),
     Mutant(
         "sessions-do-not-remember",
-        "lessons 48; thesis, 6.3",
         "a repeated operation is applied again",
         (
             Edit(
@@ -45,16 +43,15 @@ MACHINES = (
                 "            pass",
             ),
         ),
+        source="Raft thesis, section 6.3",
     ),
     Mutant(
         "evicted-session-re-created",
-        "lessons 48: rabbitmq/ra#145",
         "a client whose session was evicted begins a new one with an old duplicate",
         (Edit("shardkv.raftlog.sessions", "    if op.as_of < horizon:", "    if False:"),),
     ),
     Mutant(
         "sessions-left-behind",
-        "lessons 48: buildbuddy#12143",
         "a shard moves without its sessions",
         (
             Edit(
@@ -66,7 +63,6 @@ MACHINES = (
     ),
     Mutant(
         "frozen-shard-serves-gets",
-        "scenarios 5",
         "a shard that is on its way out still answers gets, while its new owner takes puts",
         (
             Edit(
@@ -80,7 +76,6 @@ MACHINES = (
     ),
     Mutant(
         "frozen-shard-takes-puts",
-        "scenarios 2.4",
         "a put is applied to a shard that has been handed over",
         (
             Edit(
@@ -92,7 +87,6 @@ MACHINES = (
     ),
     Mutant(
         "reads-at-any-leader",
-        "thesis, 6.4; lessons 16",
         "a peer that believes to lead reads from its state, without a round and without a lease",
         (
             Edit(
@@ -102,10 +96,10 @@ MACHINES = (
                 "shardkv.raftlog.node", "            if self.clock() < self.core.lease_until():", "            if True:"
             ),
         ),
+        source="Raft thesis, section 6.4",
     ),
     Mutant(
         "deadline-means-no",
-        "our own: simulation seeds 5 and 9",
         "a write whose deadline comes while it is on its way is told as surely without effect",
         (
             Edit(
@@ -117,7 +111,6 @@ MACHINES = (
     ),
     Mutant(
         "sent-twice-without-a-session",
-        "our own: simulation seeds 3, 7 and 10341",
         "without a session a write is repeated after a lost reply, though it may take effect twice",
         (
             Edit(
@@ -129,13 +122,11 @@ MACHINES = (
     ),
     Mutant(
         "repeated-without-a-session",
-        "issue 13: what makes a lossy network fast",
         "a write without a session is sent again while the first is still out, and may take effect twice",
         (Edit("shardkv.client.session", "repeatable=self.session is not None", "repeatable=True"),),
     ),
     Mutant(
         "no-space-means-no",
-        "our own, found by reading",
         "a repeated try that is refused for space is told as surely without effect, though the first may have had some",
         (
             Edit(
@@ -147,7 +138,6 @@ MACHINES = (
     ),
     Mutant(
         "version-mismatch-is-no-after-a-lost-try",
-        "scenarios 2.1: ErrMaybe",
         "without sessions a repeated put that finds another version is told as a mismatch",
         (
             Edit(
@@ -159,7 +149,6 @@ MACHINES = (
     ),
     Mutant(
         "a-failed-page-is-skipped",
-        "found by a user's program",
         "a scan that goes on after an error leaves out the shard whose page it could not get",
         (
             Edit("shardkv.client.api", "            del wanted[shard]\n", ""),
@@ -170,31 +159,26 @@ MACHINES = (
     ),
     Mutant(
         "what-was-kept-back-survives-a-snapshot",
-        "our own: a review of a faster apply",
         "records of shards that were still in memory are written over a state that has just been installed",
         (Edit("shardkv.raftlog.rsm", "        self._settled().close()\n", "        self.overlay.close()\n"),),
     ),
     Mutant(
         "rights-are-not-judged",
-        "issue 18",
         "whoever may connect may do everything",
         (Edit("shardkv.peer.server", "        if role < Role.PEER:\n", "        if role < Role.NOBODY:\n"),),
     ),
     Mutant(
         "a-reader-watches-the-controllers",
-        "our own: a security review",
         "WATCH and TTL are open in group 0, so a reader gets the verifiers of all tokens",
         (Edit("shardkv.ctrler.api", "_ABOUT_THE_PEER = (\n", "_ABOUT_THE_PEER = (Method.TTL, Method.WATCH,\n"),),
     ),
     Mutant(
         "a-stranger-is-served",
-        "issue 18",
         "a caller without a token may read",
         (Edit("shardkv.peer.server", "role = requests[0].role\n", "role = max(requests[0].role, Role.READ)\n"),),
     ),
     Mutant(
         "a-write-moves-shards",
-        "issue 18",
         "a command that only controllers may send is taken from any writer",
         (
             Edit(
@@ -206,7 +190,6 @@ MACHINES = (
     ),
     Mutant(
         "a-version-comes-back",
-        "issue 19; etcd's and Redis' locks by version",
         "a key that was deleted begins with version 1 again, and an old condition fits it",
         (
             Edit(
@@ -218,13 +201,11 @@ MACHINES = (
     ),
     Mutant(
         "half-a-transaction",
-        "issue 19",
         "only the first step of a transaction is written",
         (Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),),
     ),
     Mutant(
         "a-lock-held-twice",
-        "issue 19",
         "whoever asks for a lock gets it",
         (
             Edit(
@@ -236,7 +217,6 @@ MACHINES = (
     ),
     Mutant(
         "a-lock-entered-too-late",
-        "our own: a short outage",
         "a block is entered although the answer came after the lock's time",
         (
             Edit("shardkv.client.lock", "if token and asked.age_s() > self._sure_s / 2:", "if False:"),
@@ -246,7 +226,6 @@ MACHINES = (
     ),
     Mutant(
         "a-shared-lock-lets-two-in",
-        "our own: threads that share a lock object",
         "tasks that share a lock object also share the value in its key, and each takes the other's for its own",
         (
             Edit(
@@ -260,25 +239,21 @@ MACHINES = (
     ),
     Mutant(
         "a-watch-reset-by-others",
-        "our own: thousands of unrelated writes",
         "a watch is reset whenever a peer does not remember its position",
         (Edit("shardkv.client.watch", "elif shard.is_whole and continues(", "elif False and continues("),),
     ),
     Mutant(
         "a-watch-compares-no-deletes",
-        "our own: the price of no reset",
         "a watch that reads its keys again says nothing about those that are gone",
         (Edit("shardkv.client.watch", "                changes.append(Change(key, None, 0))\n", ""),),
     ),
     Mutant(
         "no-position-in-the-present-state",
-        "our own: a program that keeps each position",
         "the position is empty during the present state, so a watch that continues there misses a delete",
         (Edit("shardkv.client.watch", "(changes, dict.fromkeys(self._shards, _NOWHERE))", "(changes, {})"),),
     ),
     Mutant(
         "a-watch-forgets",
-        "issue 19; etcd#18667",
         "a watch whose position is older than what the peer remembers goes on, and has missed changes",
         (
             Edit(
@@ -288,7 +263,6 @@ MACHINES = (
     ),
     Mutant(
         "a-change-missed-across-a-move",
-        "issue 19",
         "a shard comes back to a group, which still remembers the keys that changed there before",
         (
             Edit(
@@ -305,7 +279,6 @@ MACHINES = (
     ),
     Mutant(
         "no-expiry-after-a-move",
-        "issue 19; databend#7325",
         "a moved shard does not know when its keys expire",
         (
             Edit(
@@ -318,7 +291,6 @@ MACHINES = (
     ),
     Mutant(
         "change-numbers-stay-behind",
-        "issue 19",
         "a moved shard counts its changes from 0 again",
         (
             Edit(
@@ -331,7 +303,6 @@ MACHINES = (
     ),
     Mutant(
         "an-addition-counts-twice",
-        "issue 19",
         "transactions have no session: one that is sent again takes effect again",
         (
             Edit(
@@ -343,7 +314,6 @@ MACHINES = (
     ),
     Mutant(
         "a-long-reply-is-forgotten",
-        "issue 19",
         "a long reply is not stored, so a client that has not got it never will",
         (
             Edit(
@@ -355,7 +325,6 @@ MACHINES = (
     ),
     Mutant(
         "a-correction-is-downtime",
-        "version 0.1.0",
         "after a restart, all that the wall clocks are ahead of the group's time counts as downtime",
         (
             Edit(
@@ -365,13 +334,11 @@ MACHINES = (
     ),
     Mutant(
         "a-due-key-is-read",
-        "version 0.1.0",
         "the first reads after a restart or a suspend return keys whose time has come",
         (Edit("shardkv.machine.versioned", "    if time_ms < expires_ms <= now_ms:", "    if False:"),),
     ),
     Mutant(
         "time-moves-back",
-        "issue 19; etcd#7320, tikv#13082",
         "a new leader begins with its own clock, whatever the log and the others say, and old times count again",
         (
             Edit(
@@ -391,7 +358,6 @@ MACHINES = (
 CONTROLLERS = (
     Mutant(
         "numbers-ignored",
-        "lessons 47; scenarios 2.3, part C",
         "an old controller's freeze, install or delete is taken",
         (
             Edit(
@@ -403,13 +369,11 @@ CONTROLLERS = (
     ),
     Mutant(
         "calls-for-another-group-taken",
-        "issue 13: two groups serve one shard",
         "a server takes what is meant for another group, which had its address or is listed with it by mistake",
         (Edit("shardkv.tools.sim.network", "        if self.gid != server.gid:\n", "        if False:\n"),),
     ),
     Mutant(
         "installed-again",
-        "scenarios 2.3, part B; oxia#1264",
         "a repeated install replaces a shard that has served puts since",
         (
             Edit(
@@ -426,7 +390,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "deleted-before-it-is-installed",
-        "lessons 47: oxia#899",
         "the source is deleted before the destination has committed the install",
         (
             Edit(
@@ -440,7 +403,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "next-posted-blindly",
-        "scenarios 5: going on blindly after ErrMaybe",
         "a controller that does not know whether its post was taken goes on with its own",
         (
             Edit(
@@ -452,7 +414,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "next-not-compared",
-        "scenarios 2.3, part C: the versioned put decides",
         "a controller overwrites another's posted change of the same number",
         (
             Edit(
@@ -464,7 +425,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "current-before-the-shards",
-        "scenarios 2.3: the order of a change",
         "the configuration is in force, and its old owners are cleaned, though shards have not arrived",
         (
             Edit(
@@ -476,7 +436,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "last-group-leaves-with-its-data",
-        "our own: simulation seed 11",
         "keys that are written between the controller's look and the freeze go with the last group",
         (
             Edit(
@@ -489,7 +448,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "staged-rows-not-compared",
-        "lessons 49: a partial snapshot used as complete",
         "an install serves what is staged, without comparing it with what the source had",
         (
             Edit(
@@ -513,7 +471,6 @@ CONTROLLERS = (
     ),
     Mutant(
         "cancel-is-not-heard",
-        "our own: a group died in the middle of a change, and no other change was ever made",
         "a controller that waits for a silent group does not look whether its change was cancelled",
         (
             Edit(
@@ -525,13 +482,11 @@ CONTROLLERS = (
     ),
     Mutant(
         "copied-again-without-a-pause",
-        "our own: a shard with a wrong hash was copied for ever",
         "a controller copies a shard again at once, however often the target refuses it",
         (Edit("shardkv.ctrler.moves", "        if count >= COPIES_AT_ONCE:\n", "        if False:\n"),),
     ),
     Mutant(
         "a-restored-cluster-keeps-addresses",
-        "our own: a cluster that was restored from exports wrote into the old one",
         "controllers use the addresses that their state has from another cluster",
         (
             Edit(
@@ -543,19 +498,16 @@ CONTROLLERS = (
     ),
     Mutant(
         "cancelled-without-asking",
-        "our own: scenarios of a cancel at any moment",
         "a cancelled change gives a shard back to its old group though the new one may serve it",
         (Edit("shardkv.ctrler.moves", "        if move.shard in self.change.installs:\n", "        if False:\n"),),
     ),
     Mutant(
         "installs-are-not-recorded",
-        "our own: an old controller that wakes up late",
         "an install is sent that no cancel knows of",
         (Edit("shardkv.ctrler.moves", "        await self._stored.record_install(shard)\n", ""),),
     ),
     Mutant(
         "cancel-trusts-the-queue",
-        "our own: an independent review",
         "after a fail-over, a running change is reported as cancelled before it began, and is then finished",
         (
             Edit(
@@ -567,13 +519,11 @@ CONTROLLERS = (
     ),
     Mutant(
         "a-refusal-is-forgotten",
-        "our own: an independent review",
         "a change is refused, and a late repeat of its request is carried out",
         (Edit("shardkv.ctrler.controller", "await self.refuse(request, str(error))", "pass"),),
     ),
     Mutant(
         "a-dead-group-stops-the-cleaning",
-        "our own: a group was switched off soon after it had left",
         "what one group does not delete holds up the deletes of all later changes",
         (
             Edit(
@@ -595,19 +545,16 @@ NOT_CONTAINED = Edit("shardkv.raftlog.net.base", 'report("a task of a client has
 CLIENTS = (
     Mutant(
         "a-call-waits-for-the-controllers",
-        "version 0.1.0",
         "a call that finds its group silent waits for the controllers, and does not ask the group again",
         (Edit("shardkv.client.router", "self._ask(check=bool(group.denied))", "await self.router.refresh()"),),
     ),
     Mutant(
         "one-controller-for-ever",
-        "version 0.1.0",
         "a client knows only the controller that it was given",
         (Edit("shardkv.client.controller_caller", "self.rpc.start_soon(ask_all)", "pass"),),
     ),
     Mutant(
         "a-watch-ends-its-client",
-        "version 0.1.0",
         "a request of a watch whose group is silent raises in the client's loop",
         (
             NOT_CONTAINED,
@@ -625,7 +572,6 @@ CLIENTS = (
     ),
     Mutant(
         "a-dead-peer-ends-the-client",
-        "our own: the price of learning the controllers",
         "the task that asks for the controllers' addresses raises in the client's loop if a peer is down",
         (
             NOT_CONTAINED,
@@ -634,7 +580,6 @@ CLIENTS = (
     ),
     Mutant(
         "a-first-write-without-a-tick",
-        "version 0.1.0",
         "a new client's write that is sent twice ends in `Maybe` if its shard has ever forgotten a session",
         (Edit("shardkv.client.session", "await self._ask_tick(finder)", "pass"),),
     ),

@@ -27,12 +27,16 @@ class Edit:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A bug that somebody had. `source` says where it is from; `why` what goes wrong by it."""
+    """A bug. `why` says what goes wrong by it; `source` names a publication that describes it, if there is one."""
 
     name: str
-    source: str
     why: str
     edits: tuple[Edit, ...]
+    source: str = ""
+
+    def described(self) -> str:
+        """One line for a list."""
+        return f"{self.name}: {self.why}" + (f" ({self.source})" if self.source else "")
 
 
 class _Loader(SourceFileLoader):

@@ -7,7 +7,6 @@ from tests.mutants.planting import Edit, Mutant
 RAFT = (
     Mutant(
         "lost-append-waits",
-        "issue 13",
         "what a follower has not got is not sent again until something else tells it",
         (
             Edit(
@@ -19,7 +18,6 @@ RAFT = (
     ),
     Mutant(
         "vote-before-its-save",
-        "lessons 2: cornerstone#65, barge#5",
         "a granted vote leaves before it is durable: after a crash the peer votes again in the term",
         (
             Edit(
@@ -31,7 +29,6 @@ RAFT = (
     ),
     Mutant(
         "candidacy-before-its-save",
-        "lessons 1, 2: PySyncObj#84",
         "a candidate asks for votes, and counts its own, before term and vote are durable",
         (
             Edit(
@@ -48,7 +45,6 @@ RAFT = (
     ),
     Mutant(
         "vote-twice-in-a-term",
-        "paper, 5.2",
         "whoever asks gets the vote, as often as somebody asks",
         (
             Edit(
@@ -60,16 +56,16 @@ RAFT = (
                 "    if True:\n        state.vote = sender",
             ),
         ),
+        source="Raft paper, section 5.2",
     ),
     Mutant(
         "vote-for-a-shorter-log",
-        "paper, 5.4.1",
         "the election restriction is ignored: a leader without committed entries",
         (Edit("shardkv.raftlog.election", "    up_to_date = message.last >= state.log.last", "    up_to_date = True"),),
+        source="Raft paper, section 5.4.1",
     ),
     Mutant(
         "vote-by-length-alone",
-        "paper, 5.4.1",
         "logs are compared by length and not first by term",
         (
             Edit(
@@ -78,10 +74,10 @@ RAFT = (
                 "    up_to_date = message.last.index >= state.log.last.index",
             ),
         ),
+        source="Raft paper, section 5.4.1",
     ),
     Mutant(
         "acknowledged-before-its-save",
-        "lessons 1; etcd#14370",
         "an append is acknowledged before it is durable",
         (
             Edit(
@@ -90,10 +86,10 @@ RAFT = (
                 "    state.send(sender, reply)",
             ),
         ),
+        source="etcd-io/etcd#14370",
     ),
     Mutant(
         "leader-counts-its-unsaved-entries",
-        "lessons 7: etcd#14400",
         "a leader counts its own log before it is durable",
         (
             Edit(
@@ -110,13 +106,11 @@ RAFT = (
     ),
     Mutant(
         "stable-over-a-truncation",
-        "design.md, law 3",
         "a save proves a suffix durable that was overwritten while it was in flight",
         (Edit("shardkv.raftlog.state", "            if self._cut is not None:", "            if False:"),),
     ),
     Mutant(
         "commit-an-older-term",
-        "paper, figure 8",
         "entries of an older term are committed by counting",
         (
             Edit(
@@ -125,10 +119,10 @@ RAFT = (
                 "    if index > state.commit:",
             ),
         ),
+        source="Raft paper, figure 8",
     ),
     Mutant(
         "truncate-without-a-conflict",
-        "lessons 14: PySyncObj 0.3.17",
         "a delayed append cuts off entries that came after it",
         (
             Edit(
@@ -142,13 +136,12 @@ RAFT = (
     ),
     Mutant(
         "no-consistency-check",
-        "paper, 5.3",
         "an append is taken though the entry before it is of another term",
         (Edit("shardkv.raftlog.follower", "    if term != prev.term:", "    if False:"),),
+        source="Raft paper, section 5.3",
     ),
     Mutant(
         "heartbeat-commits-blindly",
-        "etcd: heartbeat with a commit past the match",
         "a heartbeat names the leader's commit to a peer whose log was never compared",
         (
             Edit(
@@ -160,7 +153,6 @@ RAFT = (
     ),
     Mutant(
         "half-is-a-quorum",
-        "a classic: ceil(n/2)",
         "two of four, or one of two, decide",
         (
             Edit(
@@ -172,7 +164,6 @@ RAFT = (
     ),
     Mutant(
         "read-without-a-round",
-        "lessons 16: tikv#9239",
         "a leader that may be deposed answers reads without asking a quorum",
         (
             Edit(
@@ -184,7 +175,6 @@ RAFT = (
     ),
     Mutant(
         "read-before-the-noop",
-        "lessons 16: etcd#20418",
         "a new leader answers reads before it knows what its predecessors committed",
         (
             Edit(
@@ -196,7 +186,6 @@ RAFT = (
     ),
     Mutant(
         "read-early-before-the-noop",
-        "raftlog/reads.py; paper, section 8",
         "a new leader reads while its round is out before it knows what its predecessors committed, and tells it after it",
         (
             Edit(
@@ -205,10 +194,10 @@ RAFT = (
                 "isinstance(role, Leader)",
             ),
         ),
+        source="Raft paper, section 8",
     ),
     Mutant(
         "read-before-it-is-applied",
-        "thesis, 6.4",
         "a confirmed read is answered from a state that is behind its index",
         (
             Edit(
@@ -217,10 +206,10 @@ RAFT = (
                 "    while leader.confirmed:",
             ),
         ),
+        source="Raft thesis, section 6.4",
     ),
     Mutant(
         "lease-from-the-answer",
-        "lessons 18: yugabyte#16",
         "a lease is measured from when the answer was looked at: a paused leader gets a new one by old answers",
         (
             Edit(
@@ -232,7 +221,6 @@ RAFT = (
     ),
     Mutant(
         "lease-of-a-minority",
-        "lessons 18",
         "one follower's answer renews the lease",
         (
             Edit(
@@ -244,7 +232,6 @@ RAFT = (
     ),
     Mutant(
         "lease-forgotten-by-voters",
-        "lessons 15, 18: consul#54",
         "peers help to depose a leader whose lease they have just renewed",
         (
             Edit(
@@ -256,7 +243,6 @@ RAFT = (
     ),
     Mutant(
         "lease-kept-through-a-transfer",
-        "lessons 18: tikv#1327",
         "a leader that has asked another one to take over goes on reading by its lease",
         (
             Edit(
@@ -268,7 +254,6 @@ RAFT = (
     ),
     Mutant(
         "lease-before-it-is-applied",
-        "our own: simulation seed 36",
         "a leader reads by its lease once its no-op is committed, though it has not applied what came before",
         (
             Edit(
@@ -280,7 +265,6 @@ RAFT = (
     ),
     Mutant(
         "no-leader-on-slow-disks",
-        "issue 13, point 10",
         "an election that waits for disks is given up for the next one before it can be won, for ever",
         (
             Edit(
@@ -302,7 +286,6 @@ RAFT = (
     ),
     Mutant(
         "leader-without-space-leads-on",
-        "issue 13, point 7",
         "a leader that is short of space refuses writes for ever, though its followers have room",
         (
             Edit(
@@ -314,7 +297,6 @@ RAFT = (
     ),
     Mutant(
         "snapshot-keeps-a-conflicting-log",
-        "lessons 27: hashicorp/raft#212",
         "after a snapshot the suffix stays although the entry at its index is of another term",
         (
             Edit(
@@ -331,13 +313,11 @@ RAFT = (
     ),
     Mutant(
         "only-the-log-in-memory",
-        "issue 13, point 1; lessons 28: tikv#424",
         "a follower that needs older entries than memory holds gets a snapshot, and then the next one, as long as clients write",
         (Edit("shardkv.raftlog.leadership", "    if progress.next > state.sendable_after:", "    if False:"),),
     ),
     Mutant(
         "snapshot-beside-the-state",
-        "issue 13, point 4; lessons 39",
         "a peer whose disk does not hold two states takes a snapshot beside the one that it has, and dies of it at each start",
         (
             Edit("shardkv.raftlog.snapshot", "        if needed <= free:", "        if True:"),
@@ -348,19 +328,16 @@ RAFT = (
     ),
     Mutant(
         "a-current-state-is-dropped",
-        "our own: an independent review",
         "a late reply starts a snapshot that is not needed, and a peer with a small disk deletes its current state for it",
         (Edit("shardkv.raftlog.follower", "        state.raise_commit(at.index)", "        pass"),),
     ),
     Mutant(
         "intent-dropped-at-start",
-        "lessons 9; design.md, two environments",
         "a crash in the middle of installing a snapshot: the start forgets the half that is missing",
         (Edit("shardkv.raftlog.recovery", "            if intent[0] == applied[0]:", "            if False:"),),
     ),
     Mutant(
         "compaction-past-the-durable-applied",
-        "lessons 10: openraft#2116",
         "the log is compacted up to what is applied, as soon as it is, though its effects are not on the disk",
         (
             Edit(
@@ -382,7 +359,6 @@ RAFT = (
     ),
     Mutant(
         "compaction-without-its-base",
-        "lessons 10: openraft#1894",
         "the log's base is not stored in the transaction of the compaction",
         (
             Edit(
@@ -394,7 +370,6 @@ RAFT = (
     ),
     Mutant(
         "applied-apart-from-its-data",
-        "lessons 6: etcd#13766",
         "`applied` is stored as of the commit, its effects as of the freeze: a crash loses what is between",
         (
             Edit(
@@ -403,10 +378,10 @@ RAFT = (
                 "            write_applied(txn, self.applied, self.membership, state_hash)",
             ),
         ),
+        source="etcd-io/etcd#13766",
     ),
     Mutant(
         "emptied-peer-votes",
-        "lessons 1, 37; design.md, membership",
         "a peer whose disk is gone starts anew under its old name, and votes, though it has forgotten what it promised",
         (
             Edit(
@@ -418,7 +393,6 @@ RAFT = (
     ),
     Mutant(
         "emptied-disk-taken-for-new",
-        "issue 13: `serve --new` on a replaced disk",
         "a peer made anew on an emptied disk becomes a voter, though its group knows another disk in its place",
         (
             Edit(
@@ -437,7 +411,6 @@ RAFT = (
     ),
     Mutant(
         "recovering-peer-votes",
-        "design.md, membership; issue 5",
         "a peer that has lost entries which it acknowledged votes before it has them back",
         (
             Edit(
@@ -449,7 +422,6 @@ RAFT = (
     ),
     Mutant(
         "lost-entries-not-owed",
-        "issue 5: the highest position is known",
         "a peer whose log was cut at a damaged entry goes on as if nothing had been behind it",
         (
             Edit(
@@ -461,7 +433,6 @@ RAFT = (
     ),
     Mutant(
         "second-copy-ignored",
-        "issue 5: a second copy of term, vote and highest position",
         "a damaged hard state is the end of the peer, though its copy is whole",
         (
             Edit(
@@ -473,7 +444,6 @@ RAFT = (
     ),
     Mutant(
         "recovered-too-early",
-        "issue 5: until it is refilled to there",
         "a recovering peer counts again as soon as it holds anything at all",
         (
             Edit(
@@ -485,7 +455,6 @@ RAFT = (
     ),
     Mutant(
         "old-copy-not-noticed",
-        "our own first releases",
         "nobody notices that a peer lacks what it had acknowledged: it never catches up, and goes on voting",
         (
             Edit("shardkv.raftlog.rollback", "    if message.received < progress.acknowledged.index:", "    if False:"),
@@ -494,7 +463,6 @@ RAFT = (
     ),
     Mutant(
         "old-copy-votes",
-        "paper, figure 2: persistent state",
         "a peer that went back in time is filled again, but votes and counts meanwhile",
         (
             Edit(
@@ -503,10 +471,10 @@ RAFT = (
                 "        pass",
             ),
         ),
+        source="Raft paper, figure 2",
     ),
     Mutant(
         "restart-taken-for-an-old-copy",
-        "a restarted follower has compared nothing with its leader",
         "a follower believes that it went back in time after a crash",
         (
             Edit(
@@ -518,7 +486,6 @@ RAFT = (
     ),
     Mutant(
         "hard-state-not-saved",
-        "lessons 1: PySyncObj#98",
         "entries are durable, term and vote are not",
         (
             Edit(
@@ -530,7 +497,6 @@ RAFT = (
     ),
     Mutant(
         "suffix-not-removed",
-        "lessons 13: raftify ff57812",
         "an overwritten suffix stays on the disk behind the new entries",
         (
             Edit(

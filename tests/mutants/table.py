@@ -1,32 +1,27 @@
-"""The table of docs/planted-bugs.md: which seeds find each planted bug, and at which commit that was so.
+"""The table in found.jsonl: which seed finds each planted bug, and at which commit that was so.
 
-The page is its own record: a row of the present code stands, and the seed of an older row is tried first, for it often finds
-the bug still.
+A row of the present code stands. The seed of an older row is tried first, for it often finds the bug still.
 """
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.hunt import SEEDS, Hunt, hunt
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-PAGE = CHECKOUT / "docs" / "planted-bugs.md"
+FILE = Path(__file__).with_name("found.jsonl")
 
 SAMPLE = 5
 """So many seeds, from 0 on, are played with a bug that may have a turn in CI."""
 CI_CAUGHT, CI_BUGS, CI_SEEDS = 3, 3, range(30)
 """See `for_ci`."""
-
-HEAD = """\
-| planted bug | from | what goes wrong | found by | of seeds 0 to 4 | at seed | CPU s | commit |
-|---|---|---|---|--:|--:|--:|---|
-"""
 
 
 class NotCommitted(Exception):
@@ -45,48 +40,23 @@ class Row:
     commit: str
 
 
-def read(page: str) -> dict[str, Row]:
-    """The rows of a page, by the bug's name."""
-    found = {}
-    for line in page.splitlines():
-        cells = [cell.strip() for cell in line.strip("|").split("|")]
-        if line.startswith("| `") and len(cells) == 8:
-            name, _, _, found_by, caught, seed, cpu_s, at = cells
-            found[name.strip("`")] = Row(found_by, _number(caught), _number(seed), float(cpu_s), at)
-    return found
+def read(file: Path = FILE) -> dict[str, Row]:
+    """The rows, by the bug's name."""
+    lines = map(json.loads, file.read_text(encoding="utf-8").splitlines())
+    return {fields.pop("name"): Row(**fields) for fields in lines}
 
 
-def _number(cell: str) -> int | None:
-    return int(cell) if cell else None
-
-
-def write(page: str, rows: Mapping[str, Row]) -> str:
-    """The page with these rows in its table, in the order of the catalogue."""
-    lines = []
-    for name, mutant in MUTANTS.items():
-        if (row := rows.get(name)) is not None:
-            seed = "" if row.seed is None else row.seed
-            cells = (
-                f"`{name}`",
-                mutant.source,
-                mutant.why,
-                row.found_by,
-                "" if row.caught is None else row.caught,
-                seed,
-                f"{row.cpu_s:.0f}",
-                row.commit,
-            )
-            lines.append(f"| {' | '.join(map(str, cells))} |\n")
-    before, _, after = page.partition(HEAD.partition("\n")[0])
-    rest = [line for line in after.splitlines(keepends=True)[1:] if not line.startswith("|")]
-    return "".join((before, HEAD, *lines, *rest))
+def write(rows: Mapping[str, Row], file: Path = FILE) -> None:
+    """One line for each row, in the order of the catalogue."""
+    lines = (json.dumps({"name": name, **asdict(rows[name])}) + "\n" for name in MUTANTS if name in rows)
+    file.write_text("".join(lines), encoding="utf-8")
 
 
 def renew(names: Iterable[str], jobs: int, tell: Callable[[str], None]) -> None:
     """Hunt the bugs that have no row of the present commit, `jobs` at a time, and write each row as it is known. Raises
     `NotCommitted`."""
     at = _commit()
-    rows = read(PAGE.read_text(encoding="utf-8"))
+    rows = read()
     due = [name for name in names if name not in rows or rows[name].commit != at]
     due.sort(key=lambda name: _known(rows, name))  # first those that are soon found
     samples = {name: SAMPLE if name not in rows or _is_common(rows[name]) else 0 for name in due}
@@ -98,7 +68,7 @@ def renew(names: Iterable[str], jobs: int, tell: Callable[[str], None]) -> None:
         for done in as_completed(running):
             found = done.result()
             rows[found.name] = row = _row(found, at, sampled=samples[found.name] > 0)
-            PAGE.write_text(write(PAGE.read_text(encoding="utf-8"), rows), encoding="utf-8")
+            write(rows)
             tell(f"{found.name}: {row.found_by}, seed {row.seed}, {found.cpu_s:.0f} CPU s")
 
 
@@ -118,8 +88,8 @@ def _is_common(row: Row) -> bool:
 
 
 def _row(found: Hunt, at: str, *, sampled: bool) -> Row:
-    by = found.check.split(": ")[-1] if found.found else f"**not found in {found.seeds} seeds**"
-    return Row(by, found.caught if sampled else None, found.seed if found.found else None, found.cpu_s, at)
+    by = found.check.split(": ")[-1] if found.found else f"not found in {found.seeds} seeds"
+    return Row(by, found.caught if sampled else None, found.seed if found.found else None, round(found.cpu_s, 1), at)
 
 
 def _commit() -> str:
@@ -147,7 +117,7 @@ def for_ci() -> list[str]:
         commit = _git("rev-parse", "HEAD")
     except NotCommitted:
         commit = "0"  # not a clone: the same ones each time
-    rows = read(PAGE.read_text(encoding="utf-8"))
+    rows = read()
     return chosen([name for name in MUTANTS if name in rows and _is_common(rows[name])], commit)
 
 

@@ -46,14 +46,14 @@ def test_what_power_cuts_must_find_fits_the_code_as_it_is(mutant: Mutant) -> Non
         compile(changed(text, edits), str(path), "exec")
 
 
-def test_there_are_enough_and_each_says_where_it_is_from() -> None:
+def test_there_are_enough_and_each_says_what_goes_wrong() -> None:
     assert len(MUTANTS) >= 30
-    assert all(mutant.source and mutant.why and mutant.edits for mutant in MUTANTS.values())
+    assert all(mutant.why and mutant.edits for mutant in MUTANTS.values())
 
 
 def test_nothing_is_planted_too_late_or_where_the_text_is_not() -> None:
     with pytest.raises(NotPlanted, match="imported already"):
-        plant(Mutant("late", "s", "w", (Edit("tests.mutants.planting", "a", "b"),)))
+        plant(Mutant("late", "w", (Edit("tests.mutants.planting", "a", "b"),)))
     with pytest.raises(NotPlanted, match="0 times, not once"):
         changed("text", [Edit("m", "other", "x")])
     with pytest.raises(NotPlanted, match="2 times, not once"):
@@ -65,18 +65,15 @@ def test_a_planted_bug_is_found_and_named() -> None:
     assert found.found and "InvariantBroken" in found.check and found.seeds >= 2 and found.caught >= 1, found
 
 
-def test_the_table_is_its_own_record_and_keeps_the_text_around_it() -> None:
+def test_the_table_is_read_as_it_was_written_in_the_order_of_the_catalogue(tmp_path: Path) -> None:
     first, second = list(MUTANTS)[:2]
-    page = table.write(
-        f"# Title\n\n{table.HEAD}\nAfter.\n", {second: table.Row("Broken", 3, 41, 12.0, "abc, 2026-01-02")}
-    )
-    assert table.read(page) == {second: table.Row("Broken", 3, 41, 12.0, "abc, 2026-01-02")}
-    both = table.write(page, {first: table.Row("**no**", None, None, 600.0, "abc, 2026-01-02"), **table.read(page)})
-    assert (
-        list(table.read(both)) == [first, second]
-        and table.read(both)[first].seed is table.read(both)[first].caught is None
-    )
-    assert both.startswith("# Title\n\n| planted bug ") and both.endswith("|\n\nAfter.\n")
+    rows = {
+        second: table.Row("Broken", 3, 41, 12.0, "abc, 2026-01-02"),
+        first: table.Row("not found", None, None, 600.0, "abc, 2026-01-02"),
+    }
+    table.write(rows, tmp_path / "found.jsonl")
+    read = table.read(tmp_path / "found.jsonl")
+    assert read == rows and list(read) == [first, second]
 
 
 def test_the_last_seed_that_found_a_bug_is_tried_right_after_the_sample() -> None:

@@ -81,7 +81,7 @@ def _list(as_json: bool) -> None:
 
     for name, mutant in PLANTED.items():
         row = {"name": name, "source": mutant.source, "why": mutant.why}
-        put_out(row) if as_json else click.echo(f"{name}: {mutant.why} ({mutant.source})")
+        put_out(row) if as_json else click.echo(mutant.described())
 
 
 def _targets(targets: tuple[str, ...], plant: str | None) -> tuple[str, ...]:

@@ -12,20 +12,17 @@ _RENAMED = "            temporary.rename(path)\n"
 STORE = (
     Mutant(
         "commits-without-sync",
-        "LMDB's MDB_NOSYNC, offered by many bindings as the fast mode",
-        "a commit returns while its pages are in memory only",
+        "a commit returns while its pages are in memory only (LMDB's MDB_NOSYNC)",
         (Edit(_ENGINE, _SYNCED, "        metasync=True,\n        sync=False,\n"),),
     ),
     Mutant(
         "commits-without-metasync",
-        "LMDB's MDB_NOMETASYNC",
-        "the pages are synced, the meta page that makes them count is not",
+        "the pages are synced, the meta page that makes them count is not (LMDB's MDB_NOMETASYNC)",
         (Edit(_ENGINE, _SYNCED, "        metasync=False,\n        sync=True,\n"),),
     ),
     Mutant(
         "created-under-its-name",
-        "LMDB creates its file in place, and is not safe while it does",
-        "a crash in the middle leaves a directory under the real name that cannot be opened",
+        "a crash in the middle leaves a directory under the real name that cannot be opened (LMDB creates its file in place, and is not safe while it does)",
         (
             Edit(_ENGINE, "temporary = path.with_name(path.name + TEMPORARY_SUFFIX)", "temporary = path"),
             Edit(_ENGINE, "            undo.callback(shutil.rmtree, temporary, ignore_errors=True)\n", ""),
@@ -33,13 +30,11 @@ STORE = (
     ),
     Mutant(
         "parent-not-synced",
-        "the rename is durable only by a sync of the directory around it",
-        "an environment whose creation was reported is gone after a crash",
+        "an environment whose creation was reported is gone after a crash (the rename is durable only by a sync of the directory around it)",
         (Edit(_ENGINE, "            temporary.rename(path)\n            sync_directory(path.parent)\n", _RENAMED),),
     ),
     Mutant(
         "shrunk-without-sync",
-        "issue 13, point 6",
         "a copy without free pages takes the file's name before it is durable",
         (
             Edit(
@@ -51,7 +46,6 @@ STORE = (
     ),
     Mutant(
         "shrunk-name-not-synced",
-        "issue 13, point 6",
         "commits go to the copy while the file's name may still lead to the old one",
         (
             Edit(
@@ -63,7 +57,6 @@ STORE = (
     ),
     Mutant(
         "acknowledged-before-the-commit",
-        "replies before durable: the commonest bug of young Raft stores",
         "a commit is reported when its job has run, not when its transaction has ended",
         (
             Edit(

@@ -25,7 +25,6 @@ _DEAD = "DEAD: list[LogId] = []\n\n\n"
 OWN = (
     Mutant(
         "a-peer-dies",
-        "issue 14: 69 of 77 scenarios passed with one peer dead",
         "a peer dies of its own error; the other two of its group go on",
         (
             Edit(
@@ -42,7 +41,6 @@ OWN = (
     ),
     Mutant(
         "a-controller-peer-dies",
-        "issue 14",
         "a peer of the controllers' group dies of its own error",
         (
             Edit(
@@ -58,7 +56,6 @@ OWN = (
     ),
     Mutant(
         "read-cache",
-        "issue 14: the one-client tests read only after a put that had failed",
         "a server answers gets from a cache of 50 ms, which puts do not clear",
         (
             Edit(
@@ -79,7 +76,6 @@ OWN = (
     ),
     Mutant(
         "a-cut-off-leader-reads",
-        "thesis, 6.4; the labs' pitfall",
         "a leader reads from its own state without asking anybody, and never notices that it has no quorum",
         (
             *MUTANTS["reads-at-any-leader"].edits,
@@ -89,10 +85,10 @@ OWN = (
                 "        if False:\n",
             ),
         ),
+        source="Raft thesis, section 6.4",
     ),
     Mutant(
         "leave-gives-up",
-        "issue 14: TestJoinLeave5B did not look whether the group has left",
         "a leave that waits for a dead group returns after 2.2 s as if it were done",
         (
             Edit(
