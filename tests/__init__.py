@@ -1,1 +1,1 @@
-"""The tests, in folders that mirror the houses; nothing imports them."""
+"""The tests, in folders that mirror the source; nothing imports them."""

@@ -83,8 +83,8 @@ OK, DEFECT, USAGE, STORAGE, ADDRESS = range(5)
 SWITCH_INTERVAL_S = 0.0002
 
 GC_THRESHOLDS = 50_000, 20, 100
-"""Under load nearly nothing that a peer makes is a cycle. With Python's defaults, 512 clients and one session for each in
-every shard, the search for cycles took 5 % of the time and up to 26 ms in one go; with these, 1 % and up to 16 ms."""
+"""Under load nearly nothing that a peer makes is a cycle. With Python's defaults and hundreds of clients, the search for
+cycles would take a twentieth of its time."""
 
 INSECURE = "nothing is encrypted (init --insecure): who can reach the network can read and change all data"
 

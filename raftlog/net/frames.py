@@ -53,8 +53,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
 MAGIC = b"SKVR"
 PROTOCOLS = (5, 5)
-"""The lowest and the highest version that this program speaks. Before 4 nobody had to prove anything, and before 5 no
-group was idle."""
+"""The lowest and the highest version that this program speaks. Tokens need 4, and idle groups 5."""
 MAX_FRAME_BYTES = 8 << 20
 """The longest frame, in bytes without its length. The largest append and the largest page fit in."""
 MAX_HANDSHAKE_BYTES = 512

@@ -130,7 +130,7 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
 
 
 def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seed 374: the source refused the next freeze, did not answer the cleanup in time, and the controller gave up."""
+    """The source refuses the next freeze, and does not answer the cleanup in time. The controller must not give up."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
         command, deaf_until = GroupCaller.command, trio.current_time() + 3 * SILENCE_S

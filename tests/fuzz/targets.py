@@ -405,7 +405,7 @@ FINDINGS: dict[str, list[bytes]] = {
     "commands": [b"\x05\x83\x00\x80\x80"],
     "data_files": [_data_file_example(1 << 50)],
 }
-"""Input that once raised something else, by target."""
+"""Input that is hard to get right, by target. The tests read all of it."""
 
 
 def check(target: Target, data: bytes) -> None:

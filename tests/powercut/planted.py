@@ -22,7 +22,7 @@ STORE = (
     ),
     Mutant(
         "created-under-its-name",
-        "a crash in the middle leaves a directory under the real name that cannot be opened (LMDB creates its file in place, and is not safe while it does)",
+        "a crash in the middle leaves a directory under the real name that cannot be opened: LMDB creates its file in place",
         (
             Edit(_ENGINE, "temporary = path.with_name(path.name + TEMPORARY_SUFFIX)", "temporary = path"),
             Edit(_ENGINE, "            undo.callback(shutil.rmtree, temporary, ignore_errors=True)\n", ""),
@@ -30,7 +30,7 @@ STORE = (
     ),
     Mutant(
         "parent-not-synced",
-        "an environment whose creation was reported is gone after a crash (the rename is durable only by a sync of the directory around it)",
+        "an environment whose creation was reported is gone after a crash: the directory around it was not synced",
         (Edit(_ENGINE, "            temporary.rename(path)\n            sync_directory(path.parent)\n", _RENAMED),),
     ),
     Mutant(

@@ -231,8 +231,8 @@ def test_what_cbor_can_say_and_we_never_do_is_refused(what: str) -> None:
 
 
 def test_every_process_decodes_the_same_bytes_in_the_same_way() -> None:
-    """The end of a value was once found with a random number of the process. Error texts gave it away, and then a writer
-    could send a command that only one peer applied. The simulator cannot see this: its peers share a process."""
+    """If decoding used a random number of the process, a writer who learns it could send a command that only one peer
+    applies. The simulator cannot see this: its peers share a process."""
     program = """
 from shardkv.raftlog.codec import CodecError, loads
 for data in (bytes([0x84, 1, kind]) + bytes(size) for kind in range(256) for size in range(9)):

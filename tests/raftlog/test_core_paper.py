@@ -153,7 +153,7 @@ def test_5_3_conflicting_entries_are_replaced_by_the_leaders() -> None:
 
 
 def test_5_3_after_a_refusal_only_the_answer_to_the_probe_lets_the_leader_send_more() -> None:
-    """Seed 30227: appends of one entry overtook each other, and each answer to an old one sent the whole window again."""
+    """Appends of one entry overtake each other. An answer to an old one must not send the whole window again."""
     played = elected("".join(f"propose 0 {value}\n" for value in "abcd"))
     (probe,) = send(played, 0, 1, AppendReply(2, None, prev_index=5, hint=3))
     assert isinstance(probe, AppendEntries) and (probe.prev.index, len(probe.entries)) == (2, 4)
@@ -165,7 +165,7 @@ def test_5_3_after_a_refusal_only_the_answer_to_the_probe_lets_the_leader_send_m
 
 
 def test_5_3_old_refusals_of_a_recovering_peer_make_the_leader_send_nothing() -> None:
-    """Seed 110419: each was taken for a loss of entries, and the whole window was sent again. That caused more refusals."""
+    """If each were taken for a loss of entries, the whole window would be sent again, and cause more refusals."""
     played = elected("".join(f"propose 0 {value}\n" for value in "abcd"))
     assert send(played, 0, 1, AppendReply(2, 6, counts=False)) == []
     for index in (3, 4, 5):
@@ -297,7 +297,7 @@ def test_too_large_a_proposal_and_too_much_uncommitted_are_refused() -> None:
 
 
 def test_a_lease_begins_once_the_noop_is_applied_and_not_when_it_is_committed() -> None:
-    """Found by simulation, seed 36: what earlier leaders acknowledged is only seen once it is applied."""
+    """What earlier leaders acknowledged is only seen once it is applied."""
     played = elected()
     core = played.core(0)
     leader = core.state.role

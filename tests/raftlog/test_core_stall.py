@@ -91,7 +91,7 @@ def test_a_leader_whose_disk_is_no_slower_than_the_others_leads_on_and_is_not_wo
 
 
 def test_a_pause_of_the_process_is_no_hung_disk() -> None:
-    """Found on real processes: whoever was paused for longer than the limit with a save in flight died when it went on."""
+    """A peer that is paused for longer than the limit, with a save in flight, must live when it goes on."""
     played, core = leading_with_a_save_in_flight()
     played.now += 3 * STALL_S
     resumed = played.now

@@ -53,7 +53,7 @@ def test_lease_reads_cost_no_request_between_peers() -> None:
 
 
 def test_a_lease_read_waits_until_its_caller_has_room_and_a_long_one_takes_its_turn() -> None:
-    """They were made at once: a client that read much was cut off, and many scans held up the heartbeats."""
+    """Otherwise a client that reads much would be cut off, and many scans would hold up the heartbeats."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 1, KvMachine, lease_reads=True)
@@ -121,7 +121,7 @@ def test_many_reads_at_once_are_made_and_told_a_few_in_a_turn_and_in_order(early
 
 
 def test_long_reads_leave_the_turn_after_a_few_milliseconds() -> None:
-    """A page of a scan takes milliseconds. Thirty-two in one turn delayed heartbeats until others were elected."""
+    """A page of a scan takes milliseconds. Thirty-two in one turn would delay heartbeats until others are elected."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine)
@@ -464,7 +464,7 @@ def test_without_space_only_deletes_pass_and_it_ends_by_itself() -> None:
 
 
 def test_writes_that_wait_for_room_in_the_log_are_refused_once_space_is_short() -> None:
-    """All that waited, up to 64 MiB, was still written, as much as the reserve."""
+    """Up to 64 MiB may wait, which is as much as the reserve."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, config=RaftConfig(uncommitted_bytes_max=1000))

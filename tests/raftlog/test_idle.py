@@ -10,8 +10,8 @@ IDLE = "cluster 3\ntimeout 0\ndeliver all\npass 0.55\nlook 0\ndeliver all\npass 
 
 
 def test_no_follower_wins_while_the_leader_reads_by_its_lease() -> None:
-    """A client asks a follower right after an idle heartbeat, which the other follower has not got. Then the leader is cut
-    off. The follower once became the leader before the old leader's lease was over."""
+    """A client asks a follower right after an idle heartbeat, which the other follower has not got. Then the leader is
+    cut off."""
     elected = 0
     for seed in range(40):
         script = Script()
@@ -31,7 +31,7 @@ def test_no_follower_wins_while_the_leader_reads_by_its_lease() -> None:
 
 
 def test_a_follower_asks_its_silent_leader_before_it_helps_to_replace_it() -> None:
-    """One lost message once was enough to replace a living leader."""
+    """One lost message must not be enough to replace a living leader."""
     script = Script()
     script.run(IDLE)
     script.run("deliver all\npass 0.5\nwake 1\ndrop 1->0")  # its question to the leader is lost

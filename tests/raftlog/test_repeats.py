@@ -11,7 +11,7 @@ from shardkv.tools.sim.world import SimWorld, simulate
 
 
 def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
-    """Seed 101190: each repeat was another entry, so the queue never became shorter, and every reply came too late."""
+    """If each repeat were another entry, the queue would never become shorter, and every reply would come too late."""
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=2, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
@@ -24,7 +24,7 @@ def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
 
 
 def test_shards_move_though_the_queue_is_longer_than_any_attempt() -> None:
-    """Seed 103025: the same with the commands of a move, which have no session."""
+    """The same with the commands of a move, which have no session."""
 
     async def body(world: SimWorld) -> None:
         cluster = SimCluster(world, shards=16, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))

@@ -175,7 +175,7 @@ def test_a_client_that_has_seen_nothing_is_new_until_something_was_evicted() -> 
 def test_a_write_of_a_new_client_of_a_full_scope_costs_the_same_however_many_were_removed_since_the_last_flush() -> (
     None
 ):
-    """Each search for the least recently used session stepped over all rows that had been removed before it."""
+    """The search for the least recently used session must not step over all rows that were removed before it."""
     view = Overlay(MemoryEngine(MemoryDisk(Appender.tables)))
     known = Sessions(Appender(), view, sessions_max=8)
     calls = 0

@@ -171,8 +171,8 @@ def test_what_a_snapshot_replaces_and_what_is_left_of_one_does_not_stay_on_the_d
 
 
 def test_a_snapshot_takes_the_place_of_a_log_that_conflicts_with_it() -> None:
-    """Clients reach a leader that its peers do not. The next leader has compacted its first entry when the old one is back,
-    whose log has entries of its own there and behind it: none of them may stay (lessons 27)."""
+    """Clients reach a leader that its peers do not. The next leader has compacted its first entry when the old one is
+    back, whose log has entries of its own there and behind it: none of them may stay."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(
@@ -317,7 +317,7 @@ def test_a_peer_that_is_gone_does_not_keep_the_log_for_ever() -> None:
 
 
 def test_a_snapshot_arrives_however_long_it_takes() -> None:
-    """It was given up at an age, and began again from its first chunk (issue 13)."""
+    """A transfer that makes progress is not given up for its age."""
 
     async def body(world: SimWorld) -> None:
         behind = Behind(world, replace(STEADY, snapshot_age_s=0.001))
@@ -330,7 +330,7 @@ def test_a_snapshot_arrives_however_long_it_takes() -> None:
 
 
 def test_a_chunk_is_read_without_those_before_it() -> None:
-    """A transfer that is resumed read all chunks before the one that was wanted, while the leader stood still."""
+    """Otherwise the leader would stand still while a resumed transfer looks for its place."""
     tables = KvMachine().tables
     engine = MemoryEngine(MemoryDisk(state_tables(tables)))
     with engine.write() as txn:
@@ -362,8 +362,8 @@ def test_a_chunk_is_read_without_those_before_it() -> None:
 
 
 def test_a_transfer_that_begins_anew_reads_a_newer_snapshot() -> None:
-    """The receiver could not install what it had, and asks for the first chunk again. It got the same snapshot for as long as
-    that went on, and its snapshot and all that follows it in the log were kept."""
+    """The receiver cannot install what it has, and asks for the first chunk again. If it got the same snapshot each
+    time, the leader would have to keep that one, and all that follows it in the log."""
 
     async def body(world: SimWorld) -> None:
         behind = Behind(world, STEADY)
@@ -385,7 +385,7 @@ def test_a_transfer_that_begins_anew_reads_a_newer_snapshot() -> None:
 
 
 def test_what_a_compaction_leaves_on_the_disk_goes_though_a_peer_stays_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One transaction removes a bounded number of entries. The rest stayed for as long as any peer was behind."""
+    """One transaction removes a bounded number of entries, so further ones must remove the rest."""
     monkeypatch.setattr(storage, "COMPACTION_ROWS", 5)
 
     async def body(world: SimWorld) -> None:
@@ -437,7 +437,7 @@ async def behind_with_a_state(world: SimWorld) -> Behind:
 
 
 def test_a_peer_that_has_no_room_for_two_states_drops_its_own_first() -> None:
-    """It died of its full disk, at each start again."""
+    """Otherwise it would die of its full disk, at each start again."""
 
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)
@@ -450,8 +450,8 @@ def test_a_peer_that_has_no_room_for_two_states_drops_its_own_first() -> None:
 
 
 def test_who_has_the_end_of_the_log_and_no_state_leads_until_another_one_has_it() -> None:
-    """A peer that waits for a snapshot acknowledged an entry with the leader, which dies. The third peer lacks the
-    entry, so it is not elected: the two had no leader for ever."""
+    """A peer that waits for a snapshot has acknowledged an entry with the leader, which dies. The third peer lacks the
+    entry, so it is not elected: the two would have no leader for ever."""
 
     async def body(world: SimWorld) -> None:
         behind = Behind(world, STEADY)
@@ -553,7 +553,7 @@ def test_a_peer_that_has_no_room_for_any_state_waits_until_it_has() -> None:
 
 
 def test_a_peer_may_drop_its_state_if_a_majority_has_a_current_one() -> None:
-    """A peer without a state kept all others from deleting theirs, also if it was dead (seed 102018) or had no room."""
+    """A peer without a state, which may be dead or have no room, must not keep all others from deleting theirs."""
     played = Script()
     played.run("cluster 5\ntimeout 0\ndeliver all\ntick 0\ndeliver all\nauto off")
     core = played.core(0)
@@ -573,8 +573,8 @@ def test_a_peer_may_drop_its_state_if_a_majority_has_a_current_one() -> None:
 
 
 def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
-    """A late reply started a snapshot for a peer that needed none, and it deleted its state. The third peer was far
-    behind, so the leader had the only copy of acknowledged writes."""
+    """A late reply starts a snapshot for a peer that needs none. The third peer is far behind: if this one deleted its
+    state, the leader would have the only copy of acknowledged writes."""
 
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)
@@ -604,7 +604,7 @@ def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
 
 @pytest.mark.parametrize("times", [1.5, 3])
 def test_a_peer_takes_no_snapshot_of_entries_that_it_is_saving(times: float) -> None:
-    """With a small disk it deleted its state. With a large one it kept a second copy."""
+    """With a small disk it would delete its state. With a large one it would keep a second copy."""
 
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)
@@ -624,7 +624,8 @@ def test_a_peer_takes_no_snapshot_of_entries_that_it_is_saving(times: float) -> 
 
 
 def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
-    """It expected all later snapshots to be larger than they say, and had no state until it was restarted."""
+    """It must not expect all later snapshots to be larger than they say, and stay without a state until it is
+    restarted."""
 
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)

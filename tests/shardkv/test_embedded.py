@@ -115,7 +115,7 @@ def test_the_shell_reads_and_writes_a_folder(tmp_path: Path) -> None:
 
 
 def test_ctrl_c_ends_a_command_of_the_shell_only_where_it_waits(tmp_path: Path) -> None:
-    """Once it came in the middle of `trio.Event.wait`, and `shardkv watch` ended with an internal error of Trio."""
+    """In the middle of `trio.Event.wait`, it would end `shardkv watch` with an internal error of Trio."""
     steps = []
 
     async def work(kv: Client) -> None:

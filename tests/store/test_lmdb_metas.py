@@ -97,7 +97,7 @@ def test_a_file_that_cannot_be_walked_is_damage_and_nothing_else(tmp_path: Path)
 
 
 def test_what_a_failed_write_of_a_meta_page_leaves_is_taken_for_what_it_is(tmp_path: Path) -> None:
-    """LMDB undoes it by writing the old number back, with the new roots (found by chaos: EIO from pwrite64)."""
+    """After EIO from pwrite64, LMDB undoes it by writing the old number back, with the new roots."""
     path = tmp_path / "state"
     LmdbEngine.create(path, TABLES, STAMP, lambda txn: txn.put("rows", b"k", b"0"))
     engine = LmdbEngine.open(path, TABLES, STAMP)

@@ -49,7 +49,8 @@ def test_a_map_that_fills_up_raises_it_too(tmp_path: Path) -> None:
 
 
 def test_who_fills_a_disk_stops_before_who_shares_it_is_short(tmp_path: Path) -> None:
-    """With one reserve for both the log was short of space for ever: deletes make room in the state's file only."""
+    """With one reserve for both, the log would be short of space for ever: deletes make room in the state's file
+    only."""
     disk = Disk(2 * MIB - 1)
     state, log = (MemoryEngine(MemoryDisk(("t",))) for _ in range(2))
     looks = [

@@ -16,8 +16,6 @@ controller peer; shard groups and their clients are not touched.
 The results of the report: store, peers, down, network, `figures` ({name: {median spread rounds}}: seconds, rpcs, ops;
 query_count, query_p50_ms, query_p99_ms; change_count, change_p50_ms, change_p99_ms; unavailable_s), `case` false where there
 is no such case, `error` if a round failed.
-
-`bench controllers` as tables and pictures. Pure.
 """
 
 from __future__ import annotations

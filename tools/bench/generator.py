@@ -1,8 +1,7 @@
-"""Load generator processes, as the one who measures sees them: all begin at once, and end with the measuring.
+"""Load generators: processes that all begin at once, and end with the measuring.
 
-The load generator of users: clients, one per client, a task each, as a service on Trio would use them.
-
-A load generator as a process: `python -m shardkv.tools.bench.generator`, a `Job` as one line of JSON on standard input.
+Each is `python -m shardkv.tools.bench.generator`, with a `Job` as one line of JSON on standard input. It uses `wire`, or
+the Python client with one task for each client, as a service on Trio would.
 
 It writes lines of JSON: {"event": "ready"} when it knows where the servers are; then it waits for a line on standard input;
 {"event": "measuring"} after the warm-up; {"event": "done", ...} with the keys of `Measured`, or {"event": "error", "text"}.

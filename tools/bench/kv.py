@@ -11,8 +11,6 @@ A round plays every point once, every system in turn; whose turn it is not is pa
                (disk barriers of all peers together), repeated (requests that were sent again, or failed)
     cpu_us     {process: CPU time per operation in us}, the median of the rounds; "load" are the load generators
     ratio      ops_per_s (median) as a multiple of the other system's under the same load; only of ours, where there is one
-
-`bench kv` as tables and pictures. Pure.
 """
 
 from __future__ import annotations

@@ -1,18 +1,13 @@
-"""How long a peer, or a whole group, is away after a kill; and how long one needs to catch up.
+"""`bench recovery`: what a crash, an absence and a move cost, in four parts.
 
-A restart is timed as a user would see it: every peer of the group is killed (-9) under a load of puts and started again at
-once. From the event `imported` of the last process (the program is loaded, no data file is open yet) to the answer of the
-first linearizable get, asked for without pause.
-
-How long a client waits when its group's leader is killed, or told to stop.
-
-One client puts without pause. In a trial the leader is killed (-9), or asked to end, which hands over leadership first; the
-trial's time is the longest pause between two answered puts around it. Then the peer is started again, and the next trial
-begins when it has caught up and may vote again.
-
-A large shard that moves to another group, alone and beside a load on all other shards.
-
-`bench recovery`: what a crash, an absence and a move cost, in four parts (`restart`, `catch-up`, `move`, `fail-over`).
+* `restart`: every peer of a group is killed (-9) under a load of puts, and started again at once. The time runs from the
+  event `imported` of the last process (the program is loaded, no data file is open yet) to the answer of the first
+  linearizable get, asked for without pause.
+* `catch-up`: how long a follower needs for what it has missed.
+* `move`: a large shard moves to another group, alone and beside a load on all other shards.
+* `fail-over`: one client puts without pause. In a trial the leader is killed (-9), or asked to end, which hands over
+  leadership first. The trial's time is the longest pause between two answered puts around it. Then the peer is started
+  again, and the next trial begins when it has caught up and may vote again.
 
 The results of the report, each with `kind` and `figures` ({name: {median spread rounds}}):
 
@@ -21,8 +16,6 @@ The results of the report, each with `kind` and `figures` ({name: {median spread
     move       load, bytes, rate_per_s; seconds, mb_per_s, memory_mb (the most of any peer), and of the others' load: share
                (of the rate that was asked for), p50_ms, p99_ms, p999_ms
     fail-over  way, trials, pauses_ms (all of them, ascending); min_ms p50_ms p90_ms p99_ms max_ms
-
-`bench recovery` as tables and pictures. Pure.
 """
 
 from __future__ import annotations

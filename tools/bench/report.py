@@ -1,13 +1,9 @@
-"""Statistics: quantiles of latencies, medians and spreads of rounds. Pure.
+"""A benchmark's report, and what it is made of: quantiles and medians, what processes have used, the machine and its disk.
 
-What processes have used so far, from /proc: CPU time and memory.
+All figures depend on the disk's speed, which varies by the hour. So every report has probes of it, made in the directory
+that the measured data is in.
 
-What is measured on: the machine's facts, and what its disk does at this moment.
-
-A disk's speed is the one figure under all others, and varies by the hour. So every report has a probe of it, made in the
-directory that the measured data is in, before and between the rounds.
-
-Reports: what was measured on what, as plain data, which is also the JSON of `--json`.
+A report is plain data, which is also the JSON of `--json`:
 
 command     the benchmark
 version     of shardkv

@@ -9,9 +9,7 @@ The results of the report, each with `kind` and `figures` ({name: {median spread
              memory_mb, state_mb (used of state/), log_mb (entries in memory), files_mb (on disk); put_per_s, get_per_s;
              put_cpu_us, get_cpu_us of all peers together; restart_s, from a kill under load to the first get
 
-Memory is the processes' own (see `usage`).
-
-`bench scale` as tables and pictures. Pure.
+Memory is the processes' own, without the files that they map.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A system that is measured: ours, or another one beside it; and what one measurement of it gives.
+"""A system that is measured, and what one measurement of it gives.
 
-Our cluster as a system to measure: real processes in a temporary directory, with the defaults.
+Ours is a cluster of real processes in a temporary directory, with the default settings.
 """
 
 from __future__ import annotations

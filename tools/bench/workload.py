@@ -1,7 +1,4 @@
-"""A load: how many clients do what to which keys, and how a load generator is told so. Pure.
-
-What `bench kv` measures in which form. Pure.
-"""
+"""Loads: how many clients do what to which keys, and which loads each form of `bench kv` measures."""
 
 from __future__ import annotations
 

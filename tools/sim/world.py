@@ -71,7 +71,7 @@ class SimWorld:
 
     async def _until(self, holds: Callable[[], bool], every_s: float) -> None:
         """Wait until `holds()` is true, and check it every `every_s` seconds. This needs no task that runs each time,
-        which made a seed a third faster than `trio.sleep` in a loop."""
+        so it is faster than `trio.sleep` in a loop."""
         task, waits = trio.lowlevel.current_task(), True
 
         def look() -> None:

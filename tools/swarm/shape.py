@@ -231,7 +231,7 @@ def _raft_disk_and_rows(of: Streams) -> tuple[RaftConfig, DiskConditions, int]:
     raft = _raft(of)
     disk, rows = _disk(of, raft.election_min_s), of("rows").choice((0, 0, 0, 0, 0, 15, 40))
     if disk.commit_s[1] > raft.election_min_s / 2:
-        rows = 0  # work that has piled up would take minutes if each entry needs its own commit: seed 10064
+        rows = 0  # work that has piled up would take minutes if each entry needs its own commit
         raft = replace(raft, append_bytes_max=2 << 20, effects_bytes_max=4 << 20)
     return raft, disk, rows
 

@@ -101,7 +101,6 @@ def test_no_call_is_late_while_a_long_answer_comes_in_or_the_server_says_that_it
 
 
 def test_an_answer_to_a_request_that_has_not_left_is_ignored() -> None:
-    """It ended the client with a `KeyError`."""
     made, calls = connection([10, 10])
     made.answered(2, "made up")
     assert len(made.take(0.0)) == 2

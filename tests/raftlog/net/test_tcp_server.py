@@ -249,7 +249,8 @@ async def test_a_client_that_waits_keeps_no_decoded_requests() -> None:
 
 @pytest.mark.parametrize("size", [20_000, 1 << 20])
 async def test_the_reason_for_closing_a_connection_is_short(size: int) -> None:
-    """cbor2 names a key that comes twice in a map. So a reader could write 20 MB to the log with one request."""
+    """cbor2 names a key that comes twice in a map. Without a limit, a reader could write 20 MB to the log with one
+    request."""
     async with port() as (world, _, _):
         stream, _ = await call(world, CLIENT)
         await stream.send_all(frame(b"\x81\x83\x01\x01\x81\xa2" + 2 * (dumps(bytes(size)) + b"\0")))
@@ -280,7 +281,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
 
 
 async def test_work_after_a_request_was_taken_counts_for_its_token(autojump_clock: trio.testing.MockClock) -> None:
-    """To decode a put is a tenth of its work. Once only that was counted, and a token could take nearly all the time."""
+    """To decode a put is a tenth of its work. If only that counted, a token could take nearly all the time."""
     share = _Share(ServerLimits(turn_requests=4), worked_s=trio.current_time)
     share.unanswered = 4
     async with trio.open_nursery() as nursery:
@@ -337,7 +338,7 @@ async def test_a_program_with_many_connections_does_not_keep_out_another() -> No
 async def test_large_requests_of_one_program_do_not_pile_up_before_those_of_another(
     mock_clock: trio.testing.MockClock,
 ) -> None:
-    """128 puts of 1 MiB were let in, and the next put of another program waited for all of them."""
+    """Otherwise the next put of another program would wait for 128 puts of 1 MiB."""
     async with shared_port(ServerLimits(turn_bytes=1 << 20, turn_ms=1000)) as (connection, requests):
         await (await connection(MODEST)).send_all(calls(6))
         await requests.wait_count(1)
@@ -505,7 +506,7 @@ async def test_a_flood_does_not_close_a_slow_handshake_of_another_token(flooder:
 
 
 async def test_each_connection_of_a_flood_closes_another_one() -> None:
-    """Those that came right after each other closed the same one, so there were more and more."""
+    """If those that come right after each other closed the same one, there would be more and more."""
     async with port(ServerLimits(clients_max=2, connections_max=3, handshake_s=10 * LIMIT_S)) as (world, _, _):
         for _ in range(100):  # without a pause for the server
             world.stack.enter_context(socket.create_connection(world.addresses[0]))
@@ -595,7 +596,7 @@ async def test_replies_that_cannot_wait_have_a_limit_for_all_clients_together() 
 
 
 async def test_a_client_that_reads_more_slowly_than_it_asks_gets_all_it_asked_for() -> None:
-    """It was cut off once 64 MiB waited for it, and sent everything again."""
+    """If it were cut off when 64 MiB wait for it, it would send everything again."""
     limits = ServerLimits(unread_pause_bytes=2 << 20, unread_bytes_max=10 << 20)
     asked, size = 60, 1 << 20
     async with port(limits) as (world, requests, _):

@@ -79,8 +79,8 @@ def client_hello(name: str) -> bytes:
 
 
 async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """900 of them in one pass took two seconds, and a stranger could make a group elect another leader. These have begun
-    one after another."""
+    """900 of them in one pass take two seconds, enough for a group to elect another leader. These have begun one after
+    another."""
     monkeypatch.setattr(newcomers, "STRANGER_GAP_S", 0)
     data, port = client_hello("peer"), server(certificate("server"))
     with trio.fail_after(30):

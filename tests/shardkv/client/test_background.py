@@ -309,7 +309,7 @@ def test_a_connection_that_fails_in_a_new_way_ends_only_itself(
 
 
 def test_a_cancelled_call_of_a_closed_client_harms_no_other(cluster: Cluster) -> None:
-    """All clients of a process share a loop, and an error there ended it."""
+    """All clients of a process share a loop, which an error there would end."""
 
     async def body(kv: shardkv.Client) -> None:
         async with shardkv.connect(cluster.address) as closed:

@@ -221,7 +221,7 @@ def test_a_scan_that_makes_no_sense_is_refused_at_the_call(bounds: dict[str, Any
 
 @pytest.mark.parametrize("limit", [None, 15])
 def test_a_scan_that_failed_is_gone_on_with_where_it_stood(limit: int | None) -> None:
-    """A page's error came in place of the last row of the page before it, which was lost, as was the rest of its shard."""
+    """A page's error costs neither the last row of the page before it, nor the rest of its shard."""
 
     async def body(cluster: SimCluster, kv: Client) -> None:
         names = [b"%02d" % i for i in range(24)]
@@ -248,7 +248,7 @@ def test_a_scan_that_failed_is_gone_on_with_where_it_stood(limit: int | None) ->
 
 
 def test_silent_controllers_are_asked_for_as_long_as_the_longest_call_waits() -> None:
-    """Calls share a query. The one that made it gave up at its deadline, and the others ended in an `AssertionError`."""
+    """Calls share a query. It must outlive the deadline of the call that made it."""
 
     async def body(cluster: SimCluster, kv: Client) -> None:
         await kv.put("k", b"v")
@@ -268,7 +268,7 @@ def test_silent_controllers_are_asked_for_as_long_as_the_longest_call_waits() ->
 
 
 def test_the_first_step_of_a_scan_has_a_deadline_too() -> None:
-    """It waited for silent controllers for ever."""
+    """Also if the controllers are silent."""
 
     async def body(cluster: SimCluster, kv: Client) -> None:
         cluster.store.crash(*cluster.store.names)
@@ -279,7 +279,7 @@ def test_the_first_step_of_a_scan_has_a_deadline_too() -> None:
 
 
 def test_a_silent_group_does_not_hold_up_large_values_for_others() -> None:
-    """Both shared the room of 4 MiB: a healthy group's values waited for one deadline after the other."""
+    """If both groups shared the room of 4 MiB, a healthy one's values would wait for one deadline after the other."""
 
     async def body(cluster: SimCluster, kv: Client) -> None:
         await kv.get_many(["any"])

@@ -172,7 +172,7 @@ def test_a_silent_group_is_not_asked_more_and_more() -> None:
 
 
 def test_a_client_that_dies_with_a_late_request_does_nothing_more() -> None:
-    """Found by simulation, seed 3: it looked again and again whether its time was over, and no time passed."""
+    """It must not look again and again whether its time is over, while no time passes."""
 
     async def body(world: SimWorld) -> None:
         host = world._host("client")
@@ -271,7 +271,7 @@ TOKEN = Token(bytes(32))
 
 @pytest.mark.parametrize("by_client", [True, False])
 async def test_a_write_whose_token_is_removed_on_its_way_may_have_happened(by_client: bool) -> None:
-    """It raised `Refused`, which means that nothing was written."""
+    """`Refused` would mean that nothing was written."""
     access = Access({})
     access.grant({TOKEN.verifier: Role.WRITE})
 
@@ -290,7 +290,7 @@ async def test_a_write_whose_token_is_removed_on_its_way_may_have_happened(by_cl
 
 
 async def test_a_refusal_of_the_token_that_comes_late_is_no_group_of_exceptions() -> None:
-    """That is so on a slow network. Nobody caught the group, and it could end a peer."""
+    """It comes late on a slow network. Nobody catches a group, so it could end a peer."""
     server = TcpServer(bytes(16), 0, 0, lambda requests: None, access=Access({}))
 
     async def late(stream: trio.SocketStream) -> None:

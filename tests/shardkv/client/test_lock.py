@@ -140,7 +140,7 @@ def test_a_lock_that_was_asked_for_in_vain_is_not_taken_later() -> None:
 
 
 def test_a_lock_object_can_be_used_again() -> None:
-    """It once took what was left of its own old hold for a new one."""
+    """It must not take what is left of its own old hold for a new one."""
 
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)

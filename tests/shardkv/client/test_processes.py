@@ -35,7 +35,7 @@ trio.run(main)
 
 
 async def test_after_a_fork_the_new_process_has_a_session_and_a_connection_of_its_own() -> None:
-    """They shared both: a put of the child had the number of one of the parent, and was answered with what became of that."""
+    """Otherwise a put of the child would have the number of one of the parent, and get the answer to that."""
     with trio.fail_after(LIMIT_S):
         async with AsyncExitStack() as stack, trio.open_nursery() as nursery:
             world = TcpWorld(nursery, stack)

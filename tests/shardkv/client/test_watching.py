@@ -120,7 +120,7 @@ def test_a_watch_continues_from_a_kept_position() -> None:
 
 
 def test_waiting_watches_do_not_stand_in_the_way_of_their_client() -> None:
-    """Each counted as an unanswered request, so a client with many watches could do nothing else for 20 seconds."""
+    """If each counted as an unanswered request, a client with many watches could do nothing else for 20 seconds."""
 
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, replicas=1)

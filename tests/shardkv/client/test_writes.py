@@ -31,7 +31,7 @@ async def made(world: SimWorld, *, sessions: bool = True) -> tuple[SimGroup, Cli
 
 
 def test_a_write_that_the_deadline_cuts_off_on_its_way_may_have_happened() -> None:
-    """Found by simulation, seeds 5 and 9: it was told as "surely without effect"."""
+    """`Unavailable` would mean that it surely had no effect."""
 
     async def body(world: SimWorld) -> None:
         _, client = await made(world)
@@ -60,7 +60,7 @@ def test_a_write_that_never_left_is_without_effect() -> None:
 
 @pytest.mark.parametrize("sessions", [False, True])
 def test_without_a_session_a_write_of_any_version_is_not_sent_twice(sessions: bool) -> None:
-    """Found by simulation, seeds 3 and 7: its reply lost, it was sent again and took effect twice."""
+    """If it were sent again after a lost reply, it would take effect twice."""
 
     async def body(world: SimWorld) -> None:
         _, client = await made(world, sessions=sessions)
@@ -82,8 +82,8 @@ def test_without_a_session_a_write_of_any_version_is_not_sent_twice(sessions: bo
 
 @pytest.mark.parametrize("resend", [False, True])
 def test_a_write_by_version_that_is_sent_again_may_come_after_a_delete(resend: bool) -> None:
-    """Found by simulation, seed 10341: a put "if missing" took effect, its reply was lost, somebody deleted the key, and it
-    was sent again. Without `resend` it is not."""
+    """A put "if missing" takes effect, its reply is lost, somebody deletes the key, and it is sent again. Without
+    `resend` it is not."""
 
     async def body(world: SimWorld) -> None:
         group, other = await made(world)
@@ -147,7 +147,7 @@ def test_a_write_whose_reply_is_of_another_format_may_have_happened() -> None:
 
 
 def test_writes_that_find_the_log_full_wait_there_and_are_sent_once() -> None:
-    """They were refused, and sent to every server in turn: nine requests for each write."""
+    """If they were refused, each would be sent to every server in turn."""
 
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, config=RaftConfig(uncommitted_bytes_max=1000))

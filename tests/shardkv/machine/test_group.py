@@ -97,7 +97,7 @@ def test_a_frozen_shard_refuses_gets_and_puts_and_says_where_it_goes() -> None:
 
 
 def test_a_shard_with_keys_is_not_frozen_for_nobody() -> None:
-    """Found by simulation, seed 11: the last group left with data that came after the controller had looked."""
+    """Otherwise the last group could leave with data that came after the controller had looked."""
     box = group()
     box.do(Put(HERE[0], b"v"))
     refused = box.do(Freeze(SHARD, 2, 0, ()))
@@ -144,7 +144,7 @@ def test_what_was_never_frozen_is_kept_under_the_number_too() -> None:
 
 
 def test_a_shard_that_belonged_to_nobody_remembers_that_it_forgot() -> None:
-    """Found by simulation, seed 10570: the last group left, and a late retry took effect a second time at the next one."""
+    """After the last group has left, a late retry must not take effect a second time at the next one."""
     box = group()
     assert send(box, 5, 1, Put(HERE[0], b"v", 0)) == [Code.OK, 1, 1]
     assert box.do(Delete(HERE[0]))[0] == Code.OK

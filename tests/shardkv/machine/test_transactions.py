@@ -213,7 +213,7 @@ def test_only_transactions_that_may_need_room_grow() -> None:
 
 
 def test_long_replies_move_with_their_shard_and_go_when_they_are_acknowledged() -> None:
-    """Two replies of 600 kB in one session were once too much for a page of a move."""
+    """Two replies of 600 kB in one session are more than a page of a move."""
     a, b = Box(GroupMachine(shards=1)), Box(GroupMachine(shards=1))
     install_empty(a, shards=1)
     take = encode_command(Transact((), (GetStep(b"k"), DeleteStep(b"k"))))
@@ -320,7 +320,7 @@ def test_a_frozen_shard_waits_for_nothing() -> None:
 
 
 def test_one_expire_has_a_limit_over_all_shards() -> None:
-    """It once removed everything in all shards behind the first one that had more than enough."""
+    """Also for the shards behind the first one that has more than enough."""
     b = Box(GroupMachine(shards=3))
     install_empty(b, shards=3)
     for number in range(4 * EXPIRE_ROWS):

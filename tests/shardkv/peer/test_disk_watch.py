@@ -104,7 +104,7 @@ def test_a_state_is_shrunk_at_its_opening_where_that_helps_the_disk(tmp_path: Pa
 
 @pytest.mark.parametrize("kept_bytes", [2 * SHRINK_BYTES, SHRINK_LOG_BYTES + SHRINK_BYTES])
 def test_a_log_that_was_long_is_shrunk_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kept_bytes: int) -> None:
-    """After a follower was away, its group had a fifth less room for good."""
+    """Otherwise a group would have less room for good after a follower was away."""
     stamp, machine = Stamp("log", b"c" * 16, 0, 0, 1), KvMachine()
     LmdbEngine.create(tmp_path / "log", LOG_TABLES, stamp, lambda txn: fill_log(txn, Membership((Member(0, 1),))))
     with closing(LmdbEngine.open(tmp_path / "log", LOG_TABLES, stamp)) as log:

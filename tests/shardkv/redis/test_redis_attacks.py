@@ -218,7 +218,7 @@ def test_a_command_that_was_given_back_counts(cluster: Cluster) -> None:
 
 
 def test_few_long_commands_are_read_at_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """150 clients that set values of 1 MiB took 450 MB."""
+    """Otherwise 150 clients that set values of 1 MiB would take hundreds of megabytes."""
     monkeypatch.setattr(redis_connection, "ARRIVING_S", LIMIT_S)
     monkeypatch.setattr(redis_connection, "PLACE_S", LIMIT_S)
     places, command = ServerLimits().held_bytes_max // COMMAND_BYTES, encode([b"SET", b"a", bytes(70_000)], 2)

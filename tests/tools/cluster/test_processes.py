@@ -340,7 +340,7 @@ async def test_too_large_a_value_is_refused_at_every_edge(tmp_path: Path) -> Non
 
 
 def test_a_python_that_was_built_for_old_systems_simulates_and_ends_its_peers() -> None:
-    """conda's Python lacks functions of newer kernels. With it nothing could be simulated, and no peer be ended."""
+    """conda's Python lacks functions of newer kernels."""
     program = """
 import os, signal
 for name in ("pidfd_open", "pidfd_send_signal", "copy_file_range", "getrandom", "memfd_create"):

@@ -146,7 +146,7 @@ def test_every_command_of_a_hand_over_is_one_of_those_that_are_looked_for() -> N
 
 
 def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_logs(tmp_path: Path) -> None:
-    """Of a cluster with `--store kvsrv` diff and config-history said nothing, and log said nothing at all."""
+    """In a cluster with `--store kvsrv`, diff, config-history and log all have something to say."""
     machine, stamp = KvMachine(), Stamp("state", CLUSTER, 0, 0, 100)
     store = tmp_path / "server-0-0"
     LmdbEngine.create(store / "state", kvsrv_tables(machine), stamp, lambda txn: None)

@@ -126,7 +126,7 @@ def test_a_bad_record_of_the_state_is_made_again_from_a_whole_log(peer: Path, tm
 
 @pytest.mark.parametrize("compact", [None, LogId(2, 5)])
 def test_a_state_that_cannot_be_opened_is_filled_again(tmp_path: Path, compact: LogId | None) -> None:
-    """LMDB refuses such a file: that was the end of the repair, though a plain start heals the peer."""
+    """LMDB refuses such a file. A plain start heals the peer, so a repair must do so too."""
     log = [noop(2, 2, 0), *commands(3, 9, 2)]
     peer = Made(0, log, 9, compact=compact).write(tmp_path)
     file = peer / "state" / "data.mdb"

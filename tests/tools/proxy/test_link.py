@@ -67,7 +67,7 @@ def test_frames_arrive_in_their_order_however_the_bytes_are_cut() -> None:
 
 
 def test_the_proof_of_a_handshake_is_not_lost_either() -> None:
-    """When connections got a proof of their token, one in ten of them took seconds on the unreliable network."""
+    """Otherwise one connection in ten would take seconds on the unreliable network."""
     welcome = Welcome(Answer.PROVE, nonce=bytes(NONCE_BYTES), proof=bytes(32)).encode()
     line = Line(Conditions(loss=1.0), answer=welcome[4:])
 

@@ -212,7 +212,7 @@ def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() 
 
 @pytest.mark.parametrize("seed", [106626, 107408, 111978])
 def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
-    """106626: the operator's cancel is refused at first. 107408: a peer with a small disk must apply its own log.
-    111978: before a drill, the change of a dead controller arrives, and removes the drill's target."""
+    """The seeds stand for three cases: the operator's cancel is refused at first; a peer with a small disk must apply
+    its own log; before a drill, the change of a dead controller arrives, and removes the drill's target."""
     outcome = play(seed)
     assert outcome.verdict == "passed", outcome.text
