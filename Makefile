@@ -108,9 +108,10 @@ mutants: setup ## Plant every known bug in turn, and renew the table of which se
 chaos: setup ## Inject faults into a real cluster for five minutes, then check its answers
 	$(SHARDKV) chaos --minutes 5 --report chaos-report-$$(date +%Y%m%d-%H%M%S)
 
-format: setup ## Rewrite the code in the house format
+format: setup ## Rewrite the code in the house format, and docs/commands.md from the commands' help
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
+	$(PY) -m tests.reference
 
 # The data of a cluster (shardkv-data/) is the user's: clean never touches it.
 clean: pure ## Remove .venv, caches and build products

@@ -45,7 +45,7 @@ CLUSTER = ("inspect-history.md", "inspect-log.md", "healing.md", "inspect-portab
 NEEDS = {"powercut.md": "strace", "testing-servers.md": "strace"}
 """Pages that need a program which may be missing."""
 
-OWN_ADDRESSES = ("using-it.md",)
+OWN_ADDRESSES = ("deploying.md",)
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
 
 NOT_RUN = {
