@@ -1,4 +1,4 @@
-"""Raft: a core without I/O, its log on disk, its networks, and the replicated state machine.
+"""Raft: a core without I/O, its log on disk, its network, and the replicated state machine.
 
 Begin with `core`, which has the rules. `node` connects it to clock, disk and network. `rsm` applies committed
 entries.

@@ -1,7 +1,7 @@
 """How running peers find damage: they compare their states, and read all their records again and again.
 
-**Comparing states.** Each peer sends the others the hash of its state at agreed positions: at every `EVERY`-th entry,
-and where a flush ends. (In an idle group all peers flush at the same position.) If a majority of the voters has the
+**Comparing states.** Each peer sends the others the hash of its state at agreed positions: at every `rsm.EVERY`-th
+entry, and where a flush ends. (In an idle group all peers flush at the same position.) If a majority of the voters has the
 same hash, a peer with another one has *diverged*, and deletes its state to get a new one. Without a majority nobody
 is blamed. This costs about 0.1 ms and one small message per peer and position.
 
@@ -19,30 +19,27 @@ the damaged copy up.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import trio
 
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.group_clock import ALWAYS
+from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.group_clock import ALWAYS, Slack
 from shardkv.raftlog.messages import Envelope, StateHash
+from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.rsm import Maintenance, Rsm
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, append_entries, format_of, index_key, write_base
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
-from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, WriteTxn
+from shardkv.store.engine import CorruptRecord, EngineFenced, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.scrub import Scrubber
 from shardkv.store.stamp import KEY, Stamp, write_stamp
 
-if TYPE_CHECKING:
-    from shardkv.raftlog.node import Node
-
-
 # --- comparing states ------------------------------------------------------------------------------------------------
 
-
-EVERY = 256
-"""The distance between two positions at which peers compare their states, in entries."""
 
 KEPT = 64
 """How many hashes of each peer are remembered."""
@@ -94,12 +91,27 @@ class Comparison:
             self.undecided = at
 
 
+class _Node(Protocol):
+    """What the comparison and the scrub use of their node."""
+
+    core: RaftCore
+    rsm: Rsm
+    log: Writer
+    maintenance: Maintenance
+    transport: Transport
+    fatal: Callable[[Exception], Any]
+    trouble: Callable[[str], Any]
+
+    def save_again(self) -> None: ...
+    def store_time(self, slack: Slack) -> None: ...
+
+
 class NodeComparison(Comparison):
     """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off.
     A peer that has seen a fork ends with another error, which keeps its state: it may be the last one with some
     acknowledged writes."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Node) -> None:
         super().__init__(node.core.state.me)
         self.heal = True
         self._node = node
@@ -143,7 +155,7 @@ class ScrubPace:
 class Scrub:
     """The scrub of one peer. `stamp` is the stamp of its log/; None in simulations, which have none."""
 
-    def __init__(self, node: Node, stamp: Stamp | None, *, hurry: bool = False, pace: ScrubPace | None = None) -> None:
+    def __init__(self, node: _Node, stamp: Stamp | None, *, hurry: bool = False, pace: ScrubPace | None = None) -> None:
         self.pace = pace or ScrubPace()
         self.found = 0
         """How many damaged records it has found."""

@@ -27,6 +27,7 @@ from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, ALWAYS, WITH_A_COMMIT, GroupClock, Slack
 from shardkv.raftlog.integrity import NodeComparison
 from shardkv.raftlog.leadership import ProposalRefusal
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Alarm,
     Applied,
@@ -50,7 +51,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.reads import NodeReads
-from shardkv.raftlog.rsm import FLUSH_BYTES, Backlog, Maintenance, Rsm
+from shardkv.raftlog.rsm import Backlog, Maintenance, Rsm
 from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
 from shardkv.raftlog.storage import (
@@ -99,50 +100,6 @@ class TimedEvent:
                 await trio.sleep_forever()
             self._timer = trio.CancelScope()
             self.ring()
-
-
-@dataclass(frozen=True, slots=True)
-class NodeLimits:
-    """When a node batches, flushes and compacts. Sizes in bytes, times in seconds."""
-
-    batch_operations: int = 64
-    """The most operations in one entry, each counted with its `StateMachine.weight`.
-    With 1, each operation gets its own entry, as in the labs."""
-    batch_bytes: int = 256 << 10
-    """An entry ends when its operations have this many bytes."""
-    inbox_slice: int = 512
-    """The most messages that one turn processes before it does anything else."""
-    queue_operations: int = 8192
-    """The most submitted operations that may wait. Further ones are refused."""
-    queue_bytes: int = 64 << 20
-    """If the waiting operations have this many bytes, further ones are refused."""
-    log_bytes: int = 16 << 20
-    """The log is compacted when it is longer than this."""
-    keep_bytes: int = 8 << 20
-    """A compaction leaves this much, for followers that are a little behind."""
-    behind_bytes: int = 8 << 30
-    """Compacted entries stay on disk for followers that are further behind, up to this size, and up to the size of
-    the state. Beyond that a snapshot is cheaper. With 0, only entries that a snapshot needs are kept."""
-    behind_entries: int = 512
-    """The most entries that one turn reads from the disk for a follower."""
-    behind_read_bytes: int = 256 << 10
-    """The most bytes of such entries. One entry is always read."""
-    flush_bytes: int = FLUSH_BYTES
-    """A flush starts when the effects in memory take more than this."""
-    pending_bytes: int = 32 << 20
-    """While they take more than this, nothing is proposed or applied. At least `flush_bytes`."""
-    apply_s: float = 0.02
-    """A turn applies no further entry after this time."""
-    flush_idle_s: float = 2.0
-    """Effects are flushed after this time at the latest. docs/decisions.md says what other values cost."""
-    snapshot_retry_s: float = 0.5
-    """A chunk of a snapshot is sent again if there is no reply in this time."""
-    snapshot_patience_s: float = 10.0
-    """A transfer fails if nothing has moved for this long."""
-    snapshot_age_s: float = 120.0
-    """A transfer that takes longer is reported to the operator, again and again after this time."""
-    snapshot_reserve_bytes: int = 64 << 20
-    """So much space must stay free, in the map and on the disk, while a snapshot is sent or received."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,14 +13,14 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.machine import Caller, NotLeader, Unknown
+from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.state import ReadDone
+from shardkv.raftlog.types import PeerId
 from shardkv.store.engine import ReadTxn
-
-if TYPE_CHECKING:
-    from shardkv.raftlog.node import Node
 
 EARLY_READS = 512
 """The most reads that were made and wait for their heartbeat round. Their results take memory."""
@@ -97,11 +97,22 @@ class FairQueue:
                 del self._queues[token]
 
 
+class _Node(Protocol):
+    """What `NodeReads` uses of its node."""
+
+    core: RaftCore
+    rsm: Rsm
+    clock: Callable[[], float]
+
+    def leader(self) -> PeerId | None: ...
+    def wake(self) -> None: ...
+
+
 class NodeReads:
     """The reads of a node (see the head of this module). The core gets one list for all reads of a turn, and the list
     is empty when they are answered."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Node) -> None:
         self._node = node
         self._new: list[_Read] = []
         self._asked: deque[_Read] = deque()

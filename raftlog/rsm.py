@@ -32,12 +32,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
 from shardkv.raftlog.codec import CodecError, dumps
-from shardkv.raftlog.integrity import EVERY
+from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Applied,
     AppliedAt,
@@ -64,14 +65,10 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 from shardkv.store.overlay import Overlay
 
-if TYPE_CHECKING:
-    from shardkv.raftlog.node import Node
-
-
 FLUSH = durable_step("flush", "applied effects")
 
-FLUSH_BYTES = 4 << 20
-"""A flush starts when the effects in memory take more than this."""
+EVERY = 256
+"""The distance between two positions at which peers compare their states, in entries."""
 BACKGROUND_ROWS = 256
 """The most rows that one step of the machine's background work changes."""
 
@@ -291,10 +288,27 @@ BACKLOG_BYTES, BACKLOG_S = 8 << 20, 1.0
 """A backlog is long if it is larger than this, or has lasted longer."""
 
 
+class _Node(Protocol):
+    """What `Backlog` and `Maintenance` use of their node."""
+
+    core: RaftCore
+    rsm: Rsm
+    log: Writer
+    limits: NodeLimits
+    clock: Callable[[], float]
+    failure: Exception | None
+
+    @property
+    def no_space(self) -> bool: ...
+    @property
+    def snapshot_pin(self) -> int | None: ...
+    def wake(self) -> None: ...
+
+
 class Backlog:
     """The committed entries of one node that are not applied yet. An entry is always applied as a whole."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Node) -> None:
         self._node = node
         self.entries: deque[Entry] = deque()
         self._since = 0.0
@@ -361,7 +375,7 @@ class Maintenance:
     `go()` must be called to let the compaction start.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _Node) -> None:
         self._node = node
         self.before_compaction: Callable[[int, Callable[[], Any]], Any] = lambda applied, go: go()
         self.compacting = False

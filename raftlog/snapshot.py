@@ -29,13 +29,17 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import trio
 
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.messages import Envelope, SnapshotChunk, SnapshotReply, SnapshotSpace
+from shardkv.raftlog.net.base import Transport
+from shardkv.raftlog.rsm import Maintenance, Rsm
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import (
     SlotEngine,
@@ -52,9 +56,6 @@ from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
 from shardkv.store.engine import NumberedReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step, failpoint
 from shardkv.store.records import u64
-
-if TYPE_CHECKING:
-    from shardkv.raftlog.node import Node
 
 SnapshotName = tuple[int, LogId]
 
@@ -408,10 +409,25 @@ class SnapshotReceiver:
 SEND = failpoint("snapshot.send", "a chunk of a snapshot was read, and not sent yet")
 
 
+class _SendingNode(Protocol):
+    """What `SnapshotSender` uses of its node."""
+
+    core: RaftCore
+    rsm: Rsm
+    maintenance: Maintenance
+    transport: Transport
+    limits: NodeLimits
+    incarnation: int
+    clock: Callable[[], float]
+    trouble: Callable[[str], Any]
+
+    def snapshot_ended(self, peer: PeerId, *, installed: bool) -> None: ...
+
+
 class SnapshotSender:
     """Sends snapshots from one node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: _SendingNode) -> None:
         self.peer: PeerId | None = None
         """The peer that is getting a snapshot now."""
         self.pin: int | None = None

@@ -48,7 +48,8 @@ from __future__ import annotations
 
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.tools.chaos.load import LoadClient, Workload
-from shardkv.tools.chaos.run import ChaosOutcome, ChaosPlan, run_chaos
+from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
+from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.checker.history import History, Op
 from shardkv.tools.checker.linearizability import HistoryBroken, VersionedModel, check_history

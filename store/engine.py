@@ -13,19 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from shardkv.store.failpoints import DurableStep
+from shardkv.store.errors import StoreError as StoreError
+from shardkv.store.failpoints import DurableStep
 
 T = TypeVar("T")
 
 MAX_KEY_BYTES = 511
 """The longest key, in bytes. LMDB has this limit."""
-
-
-class StoreError(Exception):
-    """A problem with this peer's storage. The peer reports it in one line and exits."""
 
 
 class CorruptRecord(StoreError):

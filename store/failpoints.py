@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, NamedTuple
 
-from shardkv.store.engine import StoreError
+from shardkv.store.errors import StoreError
 
 EXIT_CODE = 86
 """The exit code of a process that a failpoint ended."""

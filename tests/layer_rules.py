@@ -3,9 +3,10 @@
 Every import counts: also one inside a function, and one that only the type checker reads.
 """
 
+import ast
 from collections.abc import Iterator
 
-from tests.tidy_rules import Source, Tree
+from tests.tidy_rules import Source, Tree, is_name
 
 # From the ground up. A part imports itself and the lines above it, but no other part of its own line.
 LAYERS = {
@@ -21,7 +22,8 @@ LAYERS = {
         "embedded client_watch lock",
     ),
     "tools": (
-        "cuts page workers failure legacy.names legacy.machine",
+        "cuts page workers failure",
+        "legacy.names legacy.machine",
         "checker cluster watchers_and_holders",
         "serve inspect powercut proxy",
         "machines simnet demo migration rolling_upgrade",
@@ -32,11 +34,15 @@ LAYERS = {
     ),
 }
 
+# World, host, network and connection are one model of a machine, and each holds the others. They may name each other's types:
+# a protocol for each would only repeat its class.
+ONE_MODEL = "tools/simnet/"
+
 # Imports against the order, and circles by their first module, that are still to be removed.
 PENDING = (
-    *("tools/cluster/local.py:", "tools/legacy/names.py:", "raftlog/integrity.py:", "shardkv/peer/admin.py:"),
-    *("shardkv/client/api.py:", "shardkv/redis/connection.py:", "store/engine.py:", "tools/chaos/page.py:"),
-    *("tools/pytest_plugin/network.py:", "tools/sim/client.py:", "tools/simnet/"),
+    *("tools/cluster/local.py:", "shardkv/peer/admin.py:"),
+    *("shardkv/client/api.py:", "shardkv/redis/connection.py:"),
+    "tools/sim/client.py:",
 )
 
 
@@ -84,12 +90,20 @@ def layers_are_kept(tree: Tree) -> list[str]:
 def no_import_circles(tree: Tree) -> list[str]:
     """One line for each set of modules that reach each other."""
     edges: dict[str, set[str]] = {source.path: set() for source in tree.houses}
-    for source, _, target in imported(tree):
-        edges[source.path].add(target.path)
+    for source, line, target in imported(tree):
+        if not (source.path.startswith(ONE_MODEL) and target.path.startswith(ONE_MODEL) and is_for_types(source, line)):
+            edges[source.path].add(target.path)
     reached = {path: reachable(edges, path) for path in edges}
     circles = {tuple(sorted(other for other in reached[path] if path in reached[other])) for path in edges}
     wrong = [f"{first}:1: in an import circle with {', '.join(rest)}" for first, *rest in sorted(circles - {()})]
     return [line for line in wrong if not line.startswith(PENDING)]
+
+
+def is_for_types(source: Source, line: int) -> bool:
+    return any(
+        isinstance(node, ast.If) and is_name(node.test, "TYPE_CHECKING") and node.lineno < line <= node.body[-1].lineno
+        for node in source.syntax.body
+    )
 
 
 def reachable(edges: dict[str, set[str]], start: str) -> set[str]:

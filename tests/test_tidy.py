@@ -137,6 +137,14 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         {"store/a.py": HEAD + "from . import b\n", "store/b.py": HEAD + "if TYPE_CHECKING:\n    from .a import X\n"},
         "store/a.py:1:",
     ),
+    (
+        no_import_circles,
+        {
+            "tools/simnet/a.py": HEAD + "from . import b\n",
+            "tools/simnet/b.py": HEAD + "def _f():\n    from . import a\n",
+        },
+        "tools/simnet/a.py:1:",
+    ),
     (click_is_only_in_the_command_line, {"tools/demo.py": HEAD + "import click\n"}, "tools/demo.py:2:"),
     (there_is_one_import_name, {"tools/a.py": HEAD + "import store\n"}, "tools/a.py:2:"),
     (there_is_one_import_name, {"tests/a.py": "from store import x\n"}, "tests/a.py:1:"),

@@ -266,6 +266,8 @@ async def open_proxy(addresses: Mapping[str, str], rng: Random | None = None) ->
 class Proxy:
     """The network. Made by `open_proxy`. See the module."""
 
+    _CUT = CUT  # for the old member `split`
+
     def __init__(self, nursery: trio.Nursery, addresses: Mapping[str, str], rng: Random) -> None:
         self._nursery = nursery
         self._addresses = dict(addresses)

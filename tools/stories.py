@@ -19,7 +19,7 @@ from shardkv.client.api import Client
 from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.raftlog.node import NodeLimits
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.state import Follower
 from shardkv.raftlog.storage import LOG_TABLES, format_of, index_key, read_entries
 from shardkv.raftlog.types import LEVEL, EntryKind

@@ -42,6 +42,7 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
@@ -49,7 +50,7 @@ from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.raftlog.node import Node, NodeLimits
+from shardkv.raftlog.node import Node
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import LEVEL, ZERO, InitialState, LogId, Member, Membership

@@ -18,8 +18,9 @@ from typing import Any, cast
 from shardkv.config import NSHARDS, shard_of
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Install, Put, encode_command, summary_without_source
+from shardkv.raftlog.limits import FLUSH_BYTES
 from shardkv.raftlog.machine import Operation, encode_operations, plain
-from shardkv.raftlog.rsm import FLUSH_BYTES, Rsm
+from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.store.engine import Engine, Writer, WriteTxn

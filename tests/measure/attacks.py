@@ -39,13 +39,13 @@ from shardkv.errors import KvError
 from shardkv.peer.tokens import ASK_S
 from shardkv.protocol import AppendStep, GetStep, Method, Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role, Token, token_id
 from shardkv.raftlog.net.address import Address, address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Hello, Kind, encode_batch, encode_request, frame
 from shardkv.raftlog.net.tcp_link import CONNECT_S, HandshakeRefused, dial
 from shardkv.raftlog.net.tls import server_name
-from shardkv.raftlog.node import NodeLimits
 from shardkv.redis.protocol import encode
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.peer_calls import controller_client, network, peer_status

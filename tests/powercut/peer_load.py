@@ -66,7 +66,7 @@ def spec_of(directory: Path, peer: int, ports: list[int]) -> PeerSpec:
     """What the peer is told."""
     from shardkv.peer.host import PeerSpec
     from shardkv.raftlog.config import RaftConfig
-    from shardkv.raftlog.node import NodeLimits
+    from shardkv.raftlog.limits import NodeLimits
 
     limits = NodeLimits(
         log_bytes=LOG_BYTES, keep_bytes=KEEP_BYTES, behind_bytes=0, flush_bytes=FLUSH_BYTES, flush_idle_s=FLUSH_IDLE_S

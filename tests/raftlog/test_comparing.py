@@ -6,8 +6,9 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.integrity import EVERY, KEPT, Comparison
-from shardkv.raftlog.node import NodeLimits
+from shardkv.raftlog.integrity import KEPT, Comparison
+from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.rsm import EVERY
 from shardkv.raftlog.types import ZERO, LogId, Member, Membership
 from shardkv.store.records import u16
 from shardkv.tools.sim.group import SimGroup

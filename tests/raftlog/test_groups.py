@@ -18,10 +18,10 @@ from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.reads import SLICE, SLICE_S
 from shardkv.raftlog.storage import read_slot
 from shardkv.tools.sim.disk import DiskConditions

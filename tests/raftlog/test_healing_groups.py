@@ -12,8 +12,8 @@ from shardkv.client.api import Client, make_group_client
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.integrity import Scrub
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.membership import ReplacementRefused, admit_replacement
-from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.state import Progress
 from shardkv.raftlog.storage import HARD_COPY, index_key
 from shardkv.raftlog.types import Mode

@@ -9,9 +9,9 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import AddStep, Put, Transact, encode_command
 from shardkv.raftlog.codec import CodecError, dumps, loads, pack_entry, pack_membership, unpack_entry, unpack_membership
 from shardkv.raftlog.levels import GroupLevel, NotRaised
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import AppliedAt, Operation
 from shardkv.raftlog.messages import AppendEntries, Envelope, SnapshotChunk
-from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
     LOG_TABLES,

@@ -12,7 +12,7 @@ from shardkv.client.api import Client
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.admin import WRITES_LOST, health
 from shardkv.raftlog.invariants import InvariantBroken
-from shardkv.raftlog.node import NodeLimits
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rollback import FORKED, WENT_BACK
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import CorruptLog, read_journal

@@ -15,10 +15,10 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import EMPTY_SUMMARY, Command, DeleteShard, Freeze, Install, Method, Put, encode_command
 from shardkv.raftlog import storage
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import NotLeader, Operation
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
 from shardkv.store.engine import NumberedReadTxn, WriteTxn

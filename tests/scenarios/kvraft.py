@@ -14,7 +14,7 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.raftlog.node import NodeLimits
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
 from shardkv.tools.sim.world import SimWorld

@@ -13,8 +13,9 @@ from typing import Any
 import trio
 
 from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
-from shardkv.raftlog.node import Node, NodeLimits
+from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u64

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from shardkv.raftlog.codec import dumps, loads
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import (
     Applied,
     AppliedAt,
@@ -17,7 +18,6 @@ from shardkv.raftlog.machine import (
     Unknown,
     plain,
 )
-from shardkv.raftlog.node import NodeLimits
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.tools.sim.world import SimWorld
 from tests.scenarios.lab import ends_within, require

@@ -14,7 +14,7 @@ import trio
 from shardkv.client.api import Client
 from shardkv.config import shard_of
 from shardkv.ctrler.controller import Controller
-from shardkv.raftlog.node import NodeLimits
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.sim.cluster import SimController
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld

@@ -1,14 +1,15 @@
 """Chaos: inject faults into real processes while clients use them, then check what the clients saw and what is on the disks.
 `shardkv chaos` is the command.
 
-    run          a whole run, its verdict and its report
+    run          a whole run
+    outcome      its plan, its verdict and its numbers
     load         what the clients do
     faults       all faults; `nemesis` decides when they happen
     arena        the running system, and what faults can do to it
     system       what a run must know about the servers: the class `System`, for users to extend
     servers      runs the members of a user's `System`
     cluster      shardkv itself as the system
-    machine      clusters that run somebody's own state machine; `machine_peer` is one of their processes
+    machine      clusters that run somebody's own state machine
     places       the disks of the servers: normal ones, small ones, and ones that can forget (`forgetful`, `forgetful_mount`)
     clocked_peer a peer whose wall clock can be changed
     page         the report as a page

@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.tools.chaos.faults import every_fault
 from shardkv.tools.chaos.load import Second
 from shardkv.tools.chaos.nemesis import Band
-from shardkv.tools.chaos.run import PASSED, ChaosOutcome, summary
+from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, summary
 from shardkv.tools.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Lines, Page, Span
 
 POINTS_MAX = 600

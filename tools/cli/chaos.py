@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from shardkv.tools.chaos.arena import Arena
     from shardkv.tools.chaos.load import Meter
-    from shardkv.tools.chaos.run import ChaosOutcome, ChaosPlan
+    from shardkv.tools.chaos.outcome import ChaosOutcome, ChaosPlan
 
 
 VIOLATION, NO_CONVERGENCE = 1, 5
@@ -139,7 +139,7 @@ def _plan(
 ) -> ChaosPlan:
     from secrets import randbelow
 
-    from shardkv.tools.chaos.run import ChaosPlan
+    from shardkv.tools.chaos.outcome import ChaosPlan
     from shardkv.tools.cluster.local import Layout
 
     peers, groups, replicas = sizes
@@ -211,7 +211,7 @@ class _Status:
 
 
 def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
-    from shardkv.tools.chaos.run import summary
+    from shardkv.tools.chaos.outcome import summary
 
     found: dict[str, Any] = {**summary(outcome), "report": str(folder)}
     if as_json:
@@ -236,7 +236,7 @@ def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
 
 
 def _sum(reports: tuple[Path, ...], as_json: bool) -> NoReturn:
-    from shardkv.tools.chaos.run import NoReport, totals
+    from shardkv.tools.chaos.outcome import NoReport, totals
 
     try:
         found = totals(reports)

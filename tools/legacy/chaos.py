@@ -11,7 +11,7 @@ from shardkv.client.api import find_token
 from shardkv.raftlog.net import tcp_client
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.chaos.load import LoadClient
-from shardkv.tools.chaos.run import ChaosPlan
+from shardkv.tools.chaos.outcome import ChaosPlan
 from shardkv.tools.chaos.system import System
 from shardkv.tools.cluster import local as cluster
 from shardkv.tools.legacy.names import layout_fields

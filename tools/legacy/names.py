@@ -21,12 +21,10 @@ def _set_between(proxy: Any, some: Iterable[str], others: Iterable[str], conditi
 
 
 def _split(proxy: Any, sides: Sequence[Iterable[str]]) -> None:
-    from shardkv.tools.proxy import CUT
-
     parts = [set(side) for side in sides]
     for number, side in enumerate(parts):
         for other in parts[number + 1 :]:
-            _set_between(proxy, side - other, other - side, CUT)
+            _set_between(proxy, side - other, other - side, proxy._CUT)
 
 
 LOCAL_CLUSTER = (

@@ -27,10 +27,9 @@ from shardkv.tools.pytest_plugin.items import is_ours, reproduce, state_if_any, 
 from shardkv.tools.pytest_plugin.options import given, second_name
 
 if TYPE_CHECKING:
+    from shardkv.tools.pytest_plugin.network_page import Event
     from shardkv.tools.simnet import World
 
-Event = tuple[str, float, str, str, bytes]
-"""What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""
 OTHER_MARKS = ("trio", "anyio", "asyncio")
 """By these marks other plugins recognize their tests."""
 

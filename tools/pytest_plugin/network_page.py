@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 from shardkv.tools.page import BAD, Axis, Grid, Kind, Lane, Lanes, Page, Span
 
 if TYPE_CHECKING:
-    from shardkv.tools.pytest_plugin.network import Event
     from shardkv.tools.simnet import Host, World
+
+Event = tuple[str, float, str, str, bytes]
+"""What a world's trace logs: kind, time, source, target, data. A note has its text as the source, and no target."""
 
 KINDS = (
     Kind("fault", "a random fault", colour=3, told=True),

@@ -28,8 +28,8 @@ from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.protocol import MAX_PAGE_BYTES
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.node import NodeLimits
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.legacy.names import with_old_members

@@ -18,11 +18,12 @@ from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.membership import ANSWER_S, Formation, admit_replacement, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
-from shardkv.raftlog.node import Node, NodeLimits
+from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.sessions import SESSIONS_MAX

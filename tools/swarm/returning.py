@@ -13,9 +13,9 @@ import trio
 
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import Envelope, HeartbeatReply
-from shardkv.raftlog.node import NodeLimits
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup

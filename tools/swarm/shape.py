@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.node import NodeLimits
 from shardkv.store.writer import FAST_S
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.network import NetConditions

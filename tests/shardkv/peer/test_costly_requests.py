@@ -30,8 +30,9 @@ from shardkv.protocol import (
 )
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import loads
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, plain
-from shardkv.raftlog.node import Node, NodeLimits
+from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import LogId
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup, SimPeer

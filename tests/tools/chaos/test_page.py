@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from shardkv.tools.chaos.load import Meter
 from shardkv.tools.chaos.nemesis import Band
+from shardkv.tools.chaos.outcome import VIOLATION, ChaosOutcome, ChaosPlan
 from shardkv.tools.chaos.page import page
-from shardkv.tools.chaos.run import VIOLATION, ChaosOutcome, ChaosPlan
 from tests.tools.seen import Drawn, Seen
 
 

@@ -17,9 +17,10 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.cluster import own, saw_fork
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
+from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
 from shardkv.tools.chaos.places import ForgetfulDisk
-from shardkv.tools.chaos.run import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, run_chaos, summary
+from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.checker.history import read_history
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout

@@ -16,7 +16,8 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from shardkv.tools.chaos.run import PASSED, ChaosOutcome, ChaosPlan, run_chaos
+from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, ChaosPlan
+from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import Member, NoSystem, ServerProcess, System, call, load_system
 from shardkv.tools.cli.main import cli
