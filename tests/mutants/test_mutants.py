@@ -60,6 +60,7 @@ def test_nothing_is_planted_too_late_or_where_the_text_is_not() -> None:
         changed("a a", [Edit("m", "a", "x")])
 
 
+@pytest.mark.slow
 def test_a_planted_bug_is_found_and_named() -> None:
     found = hunt("vote-before-its-save", range(10), sample=2)
     assert found.found and "InvariantBroken" in found.check and found.seeds >= 2 and found.caught >= 1, found
@@ -89,6 +90,7 @@ def test_every_common_bug_has_its_turn_at_some_commit() -> None:
     assert table.chosen(["a"], "abcdef0123") == ["a"] and table.chosen([], "abcdef0123") == []
 
 
+@pytest.mark.slow
 def test_a_bug_that_needs_a_fault_passes_the_scenarios_without_one() -> None:
     assert fault_free("read-without-a-round") == {}
 
