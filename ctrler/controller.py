@@ -76,6 +76,7 @@ from shardkv.ctrler.moves import (
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.tokens import TOKENS_MAX, Grant
+from shardkv.places import peer_name
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.raftlog.types import LEVEL
 from shardkv.store.failpoints import remote_step
@@ -154,7 +155,7 @@ def _made(make: Callable[[ShardConfig], ShardConfig | None], current: ShardConfi
 
 def server_names(gid: int, count: int) -> tuple[str, ...]:
     """The names of a group's peers. Unlike the addresses, they never change."""
-    return tuple(f"server-{gid}-{i}" for i in range(count))
+    return tuple(peer_name(gid, i) for i in range(count))
 
 
 class Controller:

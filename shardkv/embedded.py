@@ -34,6 +34,7 @@ from shardkv.machine.kv_machine import DUE, KvMachine, kvsrv_tables
 from shardkv.peer.disk import STATE_STALL_S, open_shrunk, watch_disk
 from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.server import GroupServer
+from shardkv.places import MANIFEST_FILE
 from shardkv.protocol import MAX_REASON_CHARS, OK_FIELDS, Code, Method, decode_reply, error
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
@@ -63,7 +64,7 @@ def check_place(folder: Path) -> None:
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a folder")
     names = {path.name for path in folder.iterdir() if not path.name.startswith(".")}
-    if "cluster.toml" in names or {"log", STATE} <= names:
+    if MANIFEST_FILE in names or {"log", STATE} <= names:
         raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
     others = names - {STATE + TEMPORARY_SUFFIX, "lost+found"}
     if others and STATE not in names:

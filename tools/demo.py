@@ -34,6 +34,7 @@ import trio
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import leaves
+from shardkv.places import peer_directories
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
@@ -157,7 +158,7 @@ async def run_demo(
 
 
 def _directories(folder: Path) -> list[Path]:
-    return sorted(p for p in folder.glob("server-*-*") if p.is_dir())
+    return peer_directories(folder)
 
 
 def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:

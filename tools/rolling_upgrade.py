@@ -16,6 +16,7 @@ import trio
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, upgrade
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.first_format import old_data_elsewhere
+from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -97,7 +98,7 @@ def _level_of_peer(folder: Path, cluster: bytes, name: str) -> int:
     from shardkv.raftlog.storage import level_of
     from shardkv.tools.inspect.directory import open_peer
 
-    file, directory, level = folder / f"{name}.toml", folder / name, FIRST_LEVEL
+    file, directory, level = settings_file(folder, name), folder / name, FIRST_LEVEL
     if file.exists():
         settings = read_settings(file)
         if old := old_data_elsewhere(file, name, settings.directory):
@@ -106,7 +107,7 @@ def _level_of_peer(folder: Path, cluster: bytes, name: str) -> int:
     if not has_data(directory):
         return level
     with open_peer(directory) as peer, peer.view() as view:
-        if (peer.stamp.cluster, f"server-{peer.stamp.gid}-{peer.stamp.peer}") != (cluster, name):
+        if (peer.stamp.cluster, peer_name(peer.stamp.gid, peer.stamp.peer)) != (cluster, name):
             return level  # the peers of several machines may use the same path
         if view.log is None:
             return level_of(peer.stamp.version)

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import heapq
 import os
-import tomllib
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -52,6 +51,7 @@ from shardkv.client.router import QUERY, GroupFinder, Router, Routing, SingleGro
 from shardkv.client.session import ClientSession, Write, encoded, result_of
 from shardkv.client.watch import Change, Lookouts, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
+from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
@@ -635,17 +635,12 @@ def make_group_client(
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 
 
-TOKEN_FILE = "admin.token"
-"""The file in a cluster's directory with the operator's token, or any other token of the cluster."""
-CA_FILE = "ca.crt"
-
-
 def find_token(
     folder: Path | None = None, text: str | None = None, ca: str | os.PathLike[str] | None = None
 ) -> Token | None:
     """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
     cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
-    folder = folder or Path(os.environ.get("SHARDKV_DIR", "shardkv-data"))
+    folder = folder or Path(os.environ.get("SHARDKV_DIR", DEFAULT_FOLDER))
     if text is not None:
         token = Token.parse(text) if text else None
     elif text := os.environ.get("SHARDKV_TOKEN"):
@@ -679,19 +674,11 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         if not isinstance(where, str | os.PathLike):
             raise
         folder = Path(where)
-        addresses, cluster = _read_cluster(folder)
+        addresses, cluster = read_contact(folder)
         options = {**options, "cluster": cluster}
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
         options = {**options, "token": token.text, "ca": token.ca or ""}
     return tuple(addresses), options
-
-
-def _read_cluster(folder: Path) -> tuple[tuple[str, ...], bytes]:
-    try:
-        found = tomllib.loads((folder / "cluster.toml").read_text(encoding="utf-8"))
-        return tuple(found["groups"]["0"]["addresses"]), bytes.fromhex(found["cluster"])
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error
 
 
 def _unopened(

@@ -27,6 +27,7 @@ from typing import Any
 import trio
 
 from shardkv.peer.first_format import refuse_old_peer
+from shardkv.places import peer_name
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
@@ -80,7 +81,7 @@ def open_disk(directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int
 
 def hard_state_lost(error: Exception, stamp: Stamp, folder: Path) -> HardStateLost:
     """The error for a damaged log/, with the way out. `folder` is the cluster's directory."""
-    name = f"server-{stamp.gid}-{stamp.peer}"
+    name = peer_name(stamp.gid, stamp.peer)
     return HardStateLost(
         f"{error}. Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it. "
         f"`shardkv peer replace {name} --dir {folder}` gives it a new disk, which its group fills"

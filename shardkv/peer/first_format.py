@@ -10,6 +10,8 @@ from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
+from shardkv.places import MANIFEST_FILE, PEER_PATTERN
+
 WORK = "upgrade.unfinished"
 """A folder in the cluster's directory, from the beginning of a migration to its end."""
 STAMP_MAX = 2
@@ -78,9 +80,9 @@ def needs_migration(folder: Path) -> bool:
     """Whether a cluster's directory has settings or data of the first release, or a migration that is not finished."""
     import tomllib
 
-    for path in (folder / "cluster.toml", *folder.glob("server-*-*.toml")):
+    for path in (folder / MANIFEST_FILE, *folder.glob(f"{PEER_PATTERN}.toml")):
         with suppress(OSError, ValueError):
             if is_old_settings(tomllib.loads(path.read_text(encoding="utf-8"))):
                 return True
-    peers = (path for path in folder.glob("server-*-*") if not path.suffix)
+    peers = (path for path in folder.glob(PEER_PATTERN) if not path.suffix)
     return (folder / WORK).exists() or any(map(is_old_peer, peers))

@@ -36,6 +36,7 @@ from shardkv.peer.exports import ExportKeeper
 from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.server import Extra, Gate, GroupServer
 from shardkv.peer.tokens import TokenWatch
+from shardkv.places import peer_name
 from shardkv.protocol import NEEDS, Method, level_in
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.config import RaftConfig
@@ -116,7 +117,7 @@ class PeerSpec:
     @property
     def name(self) -> str:
         """`server-<gid>-<peer>`."""
-        return f"server-{self.gid}-{self.peer}"
+        return peer_name(self.gid, self.peer)
 
     @property
     def membership(self) -> Membership:

@@ -35,6 +35,7 @@ import shardkv
 from shardkv.client.api import find_token
 from shardkv.config import shard_of
 from shardkv.errors import KvError
+from shardkv.places import settings_file
 from shardkv.raftlog.config import RaftConfig
 from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import (
@@ -92,7 +93,7 @@ async def restart_group(system: OurSystem, keys: int) -> dict[str, float | None]
             await cluster.kill(name)
     with cluster.locked():
         for name in names:
-            cluster.process(name).start(cluster.folder / f"{name}.toml")
+            cluster.process(name).start(settings_file(cluster.folder, name))
     async with shardkv.connect(system.controllers, deadline_s=ASK_S) as kv:
         with trio.move_on_after(BACK_S) as scope:
             while True:

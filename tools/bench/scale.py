@@ -108,7 +108,7 @@ async def _idle(folder: Path, groups: int, plan: Plan, tell: Tell) -> dict[str, 
     rounds: list[dict[str, float | None]] = []
     async with our_system(folder, Layout(ctrl_peers=1, groups=groups, replicas=3), "shardkv") as system:
         await trio.sleep(plan.settle_s)
-        peers = [name for name in system.cluster.addresses() if not name.startswith("server-0-")]
+        peers = [name for name in system.cluster.addresses() if name not in system.cluster.addresses(0)]
         for _ in range(plan.idle_rounds):
             before = await system.look()
             began = trio.current_time()

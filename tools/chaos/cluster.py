@@ -14,6 +14,7 @@ from random import Random
 import trio
 
 from shardkv.errors import Refused
+from shardkv.places import RUN_FOLDER, peer_name, settings_file, split_name
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.rollback import FORKED
 from shardkv.tools.chaos.arena import Arena, NotConverged
@@ -22,7 +23,7 @@ from shardkv.tools.chaos.system import Member, System
 from shardkv.tools.cluster import peer_calls
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import child_environment
-from shardkv.tools.cluster.settings import Manifest, share_token, split_name
+from shardkv.tools.cluster.settings import Manifest, share_token
 from shardkv.tools.inspect import reader
 from shardkv.tools.inspect.timeline import read_trace
 from shardkv.tools.proxy import Proxy, behind_proxy
@@ -53,7 +54,7 @@ class ChaosCluster(LocalCluster):
         self.folder.mkdir(parents=True, exist_ok=True)
         for gid, size in self.sizes(layout).items():
             for peer in range(size):
-                name = f"server-{gid}-{peer}"
+                name = peer_name(gid, peer)
                 place = self.places[name] = self._place_of(name, peer, size)
                 await place.mount()
 
@@ -85,7 +86,7 @@ class ShardkvSystem(System):
     async def start(self, member: Member) -> None:
         """Start a peer, and wait until it listens."""
         process = self.cluster.process(member.name)
-        if process.start(self.cluster.folder / f"{member.name}.toml"):
+        if process.start(settings_file(self.cluster.folder, member.name)):
             await process.wait_event("listening", STARTED_S)
 
     async def stop(self, member: Member) -> None:
@@ -231,7 +232,7 @@ def is_first(name: str) -> bool:
 
 def clock_file(folder: Path, name: str) -> Path:
     """The file from which a peer reads the offset of its clock."""
-    return folder / "run" / f"{name}.clock"
+    return folder / RUN_FOLDER / f"{name}.clock"
 
 
 def set_clock(folder: Path, name: str, offset_s: int) -> None:

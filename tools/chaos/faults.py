@@ -30,6 +30,7 @@ from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
 from shardkv.peer.admin import WAS_OLD
+from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.clocked_peer import SEEN_S
@@ -209,7 +210,7 @@ async def old_copy(arena: Arena, rng: Random) -> AsyncIterator[str]:
     leader = await arena.some_leader(gid)
     name = rng.choice([name for name in arena.names(gid) if name != leader])
     files = [arena.folder / name / part / "data.mdb" for part in ("log", "state")]
-    with tempfile.TemporaryDirectory(prefix="copy-", dir=arena.folder / "run") as folder:
+    with tempfile.TemporaryDirectory(prefix="copy-", dir=arena.folder / RUN_FOLDER) as folder:
         copies = [Path(folder) / file.parent.name for file in files]
         await arena.kill([name])
         await trio.to_thread.run_sync(_copy_synced, files, copies)
@@ -705,7 +706,7 @@ async def _traced(arena: Arena, name: str, call: str, how: str) -> AsyncIterator
     if pid is None:
         raise NotStruck(f"{name} does not run")
     arena.dead.add(name)
-    trace = arena.folder / "run" / f"{name}.strace"
+    trace = arena.folder / RUN_FOLDER / f"{name}.strace"
     trace.parent.mkdir(exist_ok=True)
     trace.write_bytes(b"")
     which = ["-e", f"trace={call}", "-e", f"inject={call}:{how}"]

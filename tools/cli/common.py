@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardkv.places import DEFAULT_FOLDER, pid_file
 from shardkv.tools.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
 
 if TYPE_CHECKING:
@@ -172,7 +173,7 @@ def dir_option(command: F) -> F:
         "--dir",
         "folder",
         envvar="SHARDKV_DIR",
-        default="shardkv-data",
+        default=DEFAULT_FOLDER,
         type=click.Path(file_okay=False, path_type=Path),
         help="The cluster's directory (or SHARDKV_DIR).  [default: ./shardkv-data]",
     )(command)
@@ -232,7 +233,7 @@ def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | N
     assert folder is not None
     with one_line_errors():
         manifest = need_manifest(folder)
-        if manifest.local and not any(is_locked(folder / "run" / f"{name}.pid") for name in manifest.names()):
+        if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
             fail(f"{folder}: none of its peers runs: `shardkv up --detach` starts them", UNREACHABLE)
         return manifest.cluster, _token(folder), manifest.controllers
     raise AssertionError("one_line_errors lets nothing end the block early")

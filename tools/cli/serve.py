@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from shardkv.places import CA_FILE, MANIFEST_FILE, settings_file
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
 from shardkv.tools.failure import USAGE, fail
 
@@ -62,7 +63,7 @@ def init(
     JSON keys: cluster, files [path].
     """
     from shardkv.raftlog.net.address import is_loopback, parse_address
-    from shardkv.tools.cluster.settings import FILE, GroupSpec, Manifest, new_cluster_id, new_token, operators_token
+    from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, new_token, operators_token
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
@@ -87,22 +88,22 @@ def init(
     )
     far = not all(is_loopback(parse_address(address)[0]) for address in everywhere)
     _write(folder, manifest, _certificates(manifest.names()) if tls or (far and not insecure) else {})
-    files = [str(folder / f"{name}.toml") for name in manifest.names()]
+    files = [str(settings_file(folder, name)) for name in manifest.names()]
     if as_json:
         put_out({"cluster": manifest.cluster.hex(), "files": files})
     else:
-        click.echo("\n".join([*files, str(folder / FILE)]))
+        click.echo("\n".join([*files, str(folder / MANIFEST_FILE)]))
 
 
 def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
     """Write all files of a new cluster. It overwrites no certificate and no key."""
-    from shardkv.tools.cluster.settings import CA_FILE, FILE, write_manifest
+    from shardkv.tools.cluster.settings import write_manifest
     from shardkv.tools.cluster.toml_file import write_durably
 
     with one_line_errors():
         folder.mkdir(parents=True, exist_ok=True)
-        if (folder / FILE).exists():
-            fail(f"{folder / FILE} exists already: a cluster is made once; use another --out", USAGE)
+        if (folder / MANIFEST_FILE).exists():
+            fail(f"{folder / MANIFEST_FILE} exists already: a cluster is made once; use another --out", USAGE)
         for name in (*certificates, CA_FILE):
             if (folder / name).exists():
                 fail(f"{folder / name} exists already: use another --out, and put your own files there later", USAGE)

@@ -1,11 +1,5 @@
-"""A whole cluster on this machine, in one directory: `LocalCluster`.
-
-    cluster.toml              what the cluster consists of (`shardkv.tools.cluster.settings`)
-    server-1-0.toml           the settings of a peer, written again by every `up`
-    server-1-0/               the data of this peer
-    logs/server-1-0.jsonl     its events since it was created
-    run/server-1-0.pid        locked by its process (`shardkv.tools.cluster.processes`)
-    lock                      locked by the command that starts or stops something
+"""A whole cluster on this machine, in one directory: `LocalCluster`. `shardkv.places` lists its files.
+Every `up` writes the settings of the peers again.
 
 **The rule**: everything can be repeated. If a method is cancelled, or the process is killed, the cluster stays as it
 is at that moment; call the method again. (A cancelled `up` first ends the peers that it started.) Methods that start
@@ -32,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 import trio
 
 import shardkv
+from shardkv.places import LOCK_FILE, PEER_PREFIX, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -67,7 +62,6 @@ from shardkv.tools.cluster.settings import (
     new_cluster_id,
     read_manifest,
     share_token,
-    split_name,
     write_manifest,
 )
 from shardkv.tools.legacy.names import layout_fields, with_old_members
@@ -234,7 +228,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             need_manifest(self.folder)
         self.folder.mkdir(parents=True, exist_ok=True)
         try:
-            lock = take_lock(self.folder / "lock")
+            lock = take_lock(self.folder / LOCK_FILE)
         except LockHeld:
             raise ClusterError(f"{self.folder}: another shardkv command starts or stops peers there now") from None
         try:
@@ -290,7 +284,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
             )
-        if any(path.name.startswith("server-") for path in self.folder.iterdir()):
+        if any(path.name.startswith(PEER_PREFIX) for path in self.folder.iterdir()):
             raise ClusterError(
                 f"{self.folder}: there are peers' files, but no cluster.toml: put it back, or use another directory"
             )
@@ -371,7 +365,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if not has_data(directory):
             report.troubles[name] = data_lost_text(name, directory)
             return
-        if process.start(self.folder / f"{name}.toml", fork=fork):
+        if process.start(settings_file(self.folder, name), fork=fork):
             self.tell(f"starting {name}")
             report.started.append(name)
         else:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from shardkv.errors import Refused
+from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, Untrusted
-from shardkv.tools.cluster.settings import peer_name
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient

@@ -30,6 +30,7 @@ from typing import Any
 
 import trio
 
+from shardkv.places import log_file, pid_file
 from shardkv.tools.cluster.fork_server import KEPT, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
 from shardkv.tools.cluster.fork_server import child_environment as child_environment
@@ -75,12 +76,12 @@ class PeerProcess:
     @property
     def pid_file(self) -> Path:
         """The file that the process keeps locked."""
-        return self.folder / "run" / f"{self.name}.pid"
+        return pid_file(self.folder, self.name)
 
     @property
     def log_file(self) -> Path:
         """The events of the peer since it was created."""
-        return self.folder / "logs" / f"{self.name}.jsonl"
+        return log_file(self.folder, self.name)
 
     # --- to start it -------------------------------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import Refused
+from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import LogId
@@ -34,7 +35,6 @@ from shardkv.tools.cluster.settings import (
     MAX_INCARNATION,
     Manifest,
     PeerSettings,
-    peer_name,
     read_manifest,
     read_settings,
     settings_text,
@@ -80,7 +80,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
 
 def _settings_there(folder: Path, name: str) -> PeerSettings:
     """The settings of a peer from its file in this folder."""
-    file = folder / f"{name}.toml"
+    file = settings_file(folder, name)
     if not file.exists():
         raise WrongCall(f"{file}: there is no such file: name the folder with the settings of {name} (--dir)")
     settings = read_settings(file)
@@ -139,7 +139,7 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
     if manifest is not None and manifest.local:
         manifest.write_settings(folder, gid, cluster.routes)
     else:
-        write_durably(folder / f"{settings.name}.toml", settings_text(settings, folder))
+        write_durably(settings_file(folder, settings.name), settings_text(settings, folder))
     (create_peer if gid else create_controller)(settings.spec(), recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")
 

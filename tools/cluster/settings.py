@@ -76,6 +76,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.peer.first_format import WORK, is_old_peer, is_old_settings, way_on
+from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -95,10 +96,6 @@ FORMAT = 1
 LEVEL_FORMAT = 2
 """Of a peer's file with a level."""
 CLUSTER_ID_BYTES = 16
-TOKEN_FILE = "admin.token"
-"""In a cluster's directory: what its commands may do. See `shardkv.client.api.find_token`."""
-CA_FILE = "ca.crt"
-"""In a cluster's directory: the authority that has signed the certificates of its peers."""
 STORES = ("kvraft", "kvsrv")
 MAX_SHARDS = 1 << 14
 MAX_GROUP_PEERS = 9
@@ -140,7 +137,7 @@ class PeerSettings:
     @property
     def name(self) -> str:
         """`server-<gid>-<peer>`."""
-        return f"server-{self.gid}-{self.peer}"
+        return peer_name(self.gid, self.peer)
 
     def spec(self) -> PeerSpec:
         """The same for `shardkv.peer.host`, which runs the peer, but without its certificate."""
@@ -298,9 +295,6 @@ def _under(path: Path, base: Path) -> str:
 
 # --- cluster.toml ----------------------------------------------------------------------------------------------------
 
-FILE = "cluster.toml"
-SECRET_FILE = "cluster.secret"
-
 
 def new_token(encrypt: bool | None = None) -> Token:
     """A random one."""
@@ -411,7 +405,7 @@ class Manifest:
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
             if self.local:
                 settings = replace(settings, level=FIRST_LEVEL)
-            path = folder / f"{settings.name}.toml"
+            path = settings_file(folder, settings.name)
             with suppress(SettingsError):  # there is no file yet, or it is damaged
                 old = read_settings(path)
                 settings = replace(settings, metrics=old.metrics, limits=old.limits)
@@ -456,25 +450,11 @@ def certificate_files(names: Iterable[str]) -> dict[str, str]:
     return files
 
 
-def peer_name(gid: int, peer: int) -> str:
-    """The name of a peer, its directory and its files."""
-    return f"server-{gid}-{peer}"
-
-
-def split_name(name: str) -> tuple[int, int] | None:
-    """The inverse of `peer_name`. None if `name` is not a peer's name."""
-    parts = name.split("-")
-    if len(parts) != 3 or parts[0] != "server" or not all(p.isascii() and p.isdecimal() for p in parts[1:]):
-        return None
-    gid, peer = int(parts[1][:10]), int(parts[2][:10])
-    return (gid, peer) if peer_name(gid, peer) == name else None
-
-
 def read_manifest(folder: Path) -> Manifest | None:
     """The manifest of the cluster in `folder`, None if there is none. Raises `SettingsError`."""
-    path = folder / FILE
+    path = folder / MANIFEST_FILE
     if not path.exists() and not (folder / WORK).exists():
-        for directory in (folder.absolute(), *sorted(folder.glob("server-*-*"))):
+        for directory in (folder.absolute(), *sorted(folder.glob(PEER_PATTERN))):
             if is_old_peer(directory):  # imported, or gathered without the settings
                 raise SettingsError(way_on(directory))
         return None
@@ -528,7 +508,8 @@ def need_manifest(folder: Path) -> Manifest:
     manifest = read_manifest(folder)
     if manifest is None:
         raise SettingsError(
-            f"{folder}: there is no cluster here ({FILE} is missing): start one with `shardkv up`, or name another --dir"
+            f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): start one with `shardkv up`, "
+            "or name another --dir"
         )
     return manifest
 
@@ -560,4 +541,4 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     for name, token in ((SECRET_FILE, manifest.secret), (TOKEN_FILE, manifest.token)):
         if token is not None and not (folder / name).exists():
             write_durably(folder / name, token.text + "\n", secret=True)
-    write_durably(folder / FILE, toml_text(values))
+    write_durably(folder / MANIFEST_FILE, toml_text(values))

@@ -23,6 +23,7 @@ from shardkv.config import NSHARDS
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.peer.first_format import is_old_peer, refuse_old_peer
+from shardkv.places import peer_directories, peer_name
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import LOG_TABLES, SlotReadTxn, read_slot, state_tables
 from shardkv.store.data_file import check_meta_pages, check_structure, online_copy, read_file_sizes, verify_pages
@@ -48,7 +49,7 @@ def environments(directory: Path) -> dict[str, Path]:
     if not directory.is_dir():
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     found = {kind: directory / kind for kind in ("log", "state") if (directory / kind).is_dir()}
-    if "state" not in found and (peers := sorted(path.name for path in directory.glob("server-*-*") if path.is_dir())):
+    if "state" not in found and (peers := [path.name for path in peer_directories(directory)]):
         raise NotThere(
             f"{directory} is the directory of a cluster: give that of one peer, such as {directory / peers[0]}"
         )
@@ -147,7 +148,7 @@ class OpenPeer:
     @property
     def name(self) -> str:
         """`server-<gid>-<peer>`, from its stamp."""
-        return f"server-{self.stamp.gid}-{self.stamp.peer}"
+        return peer_name(self.stamp.gid, self.stamp.peer)
 
     @contextmanager
     def view(self, shards: int | None = None) -> Iterator[View]:

@@ -43,6 +43,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
+from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_membership
 from shardkv.raftlog.storage import read_applied, read_base, read_entries
 from shardkv.raftlog.types import EntryKind, Member, Membership
@@ -51,7 +52,7 @@ from shardkv.store.directory import locked_directory, make_directory, sync_direc
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, peer_name, read_manifest, write_manifest
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.inspect.directory import (
     NotThere,

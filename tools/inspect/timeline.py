@@ -20,6 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from shardkv.places import peer_name
 from shardkv.tools.failure import USAGE, fail
 from shardkv.tools.inspect.reader import ask, read_each
 from shardkv.tools.inspect.words import Row, clock, ranges, span
@@ -239,7 +240,7 @@ def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Even
             continue
         kind, text = found
         leader = leaders.get(told["term"])
-        name = f"server-{gid}-{leader}" if leader is not None else trace.name
+        name = peer_name(gid, leader) if leader is not None else trace.name
         time_ms = told["time_ms"] or times.get(told["term"], 0)
         words = text if committed else f"{text} (not known to be committed)"
         yield Event(time_ms, name, gid, kind, told["term"], words, index=told["index"])

@@ -30,17 +30,12 @@ from itertools import count
 from pathlib import Path
 
 from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
+from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, Tell
 from shardkv.tools.cluster.processes import is_locked
-from shardkv.tools.cluster.settings import (
-    FILE,
-    TOKEN_FILE,
-    Manifest,
-    settings_text,
-    write_manifest,
-)
+from shardkv.tools.cluster.settings import Manifest, settings_text, write_manifest
 from shardkv.tools.cluster.toml_file import write_durably
 from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.migration.new_peers import verify, write_peers
@@ -86,7 +81,7 @@ def _is_decided(folder: Path) -> bool:
 def _keep_stopped(stack: ExitStack, folder: Path) -> None:
     """Raises `ClusterError` if a peer runs. Otherwise none can start before `stack` ends."""
     for directory in peer_paths(folder):
-        running = is_locked(folder / "run" / f"{directory.name}.pid")
+        running = is_locked(pid_file(folder, directory.name))
         for path in (directory / "log", directory / "state"):
             if path.is_dir():
                 try:
@@ -146,7 +141,7 @@ def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
     for gid, group in manifest.groups.items():
         for peer in range(len(group.addresses)):
             settings = peer_settings(manifest, folder, gid, peer)
-            write_durably(new / f"{settings.name}.toml", settings_text(settings, folder), secret=True)
+            write_durably(settings_file(new, settings.name), settings_text(settings, folder), secret=True)
     write_durably(work / "result", "\n".join([*lines, *_next_steps(folder, manifest)]))
 
 
@@ -163,8 +158,8 @@ def _check_folder(folder: Path, manifest: Manifest | None, directories: list[Pat
         return
     if not (manifest.local or directories or peer_paths(folder, ".toml")):
         raise ClusterError(
-            f"{folder} has only a copy of {FILE}: upgrade the folder with the files of all peers, and copy "
-            f"{FILE} and {TOKEN_FILE} from there"
+            f"{folder} has only a copy of {MANIFEST_FILE}: upgrade the folder with the files of all peers, and copy "
+            f"{MANIFEST_FILE} and {TOKEN_FILE} from there"
         )
     _refuse_listening(folder, manifest)
     _refuse_data_elsewhere(folder, directories)
@@ -191,11 +186,11 @@ def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
 def _decide(folder: Path) -> None:
     """Take the old directories out of use, and copy the old files. Then make the one rename that decides."""
     work, old = folder / WORK, folder / WORK / "old"
-    for path in (folder / FILE, *peer_paths(folder, ".toml")):
+    for path in (folder / MANIFEST_FILE, *peer_paths(folder, ".toml")):
         if path.exists():
             sync_file(Path(shutil.copy(path, old)))
     sync_directory(old)
-    moved = [path for path in (*peer_paths(folder), folder / "logs") if os.path.lexists(path)]
+    moved = [path for path in (*peer_paths(folder), folder / LOGS_FOLDER) if os.path.lexists(path)]
     links = _keep_links(folder, moved)
     _move(moved, old)
     names = (KEPT if number == 1 else f"{KEPT}-{number}" for number in count(1))
@@ -231,14 +226,14 @@ def _undo(folder: Path) -> None:
         return
     (work / "result").unlink(missing_ok=True)  # before WORK/old goes: a result alone means that it was decided
     sync_directory(work)
-    _move([path for path in (*peer_paths(old), old / "logs") if os.path.lexists(path)], folder)
+    _move([path for path in (*peer_paths(old), old / LOGS_FOLDER) if os.path.lexists(path)], folder)
     shutil.rmtree(work)
     sync_directory(folder)
 
 
 def _put_in_place(folder: Path) -> list[str]:
     work = folder / WORK
-    _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == FILE, path.is_file())), folder)
+    _move(sorted((work / "new").glob("*"), key=lambda path: (path.name == MANIFEST_FILE, path.is_file())), folder)
     lines = (work / "result").read_text(encoding="utf-8").splitlines()
     shutil.rmtree(work)
     sync_directory(folder)

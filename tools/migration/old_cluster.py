@@ -15,6 +15,7 @@ from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.controller import server_names
 from shardkv.peer.first_format import state_tables_of
+from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog import storage
 from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
 from shardkv.raftlog.machine import decode_operations
@@ -23,12 +24,7 @@ from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.local import ClusterError, Tell
-from shardkv.tools.cluster.settings import (
-    FILE,
-    Manifest,
-    peer_name,
-    split_name,
-)
+from shardkv.tools.cluster.settings import Manifest
 from shardkv.tools.inspect.reader import Unreadable, ask
 from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
 
@@ -219,7 +215,7 @@ def read_cluster(stack: ExitStack, directories: list[Path], manifest: Manifest |
         if beyond := [number for number, copy in groups[gid].shards.items() if copy.state and number >= shards]:
             raise ClusterError(
                 f"group {gid} has shard {max(beyond)}, but the cluster seems to have only {shards} shards, so nothing "
-                f"was changed: put its own {FILE} and its controllers there, and remove what belongs to another"
+                f"was changed: put its own {MANIFEST_FILE} and its controllers there, and remove what belongs to another"
             )
     doubts = [groups[gid].doubt for gid in sorted(needed) if groups[gid].doubt]
     chosen = [_newest_copy(number, groups, configs) for number in range(shards)]
@@ -247,8 +243,8 @@ def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig
         return checked_shards(*counts)
     if manifest is None:
         raise ClusterError(
-            f"the number of shards is not known, so nothing was changed: put {FILE}, the controllers, or a state/ of "
-            f"a group that has had a shard there too"
+            f"the number of shards is not known, so nothing was changed: put {MANIFEST_FILE}, the controllers, or a "
+            f"state/ of a group that has had a shard there too"
         )
     return manifest.shards
 

@@ -5,26 +5,22 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.places import MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file, split_name
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.settings import (
     CLUSTER_ID_BYTES,
-    FILE,
     FORMAT,
     MAX_EXPORTS,
     MAX_GROUP_PEERS,
-    SECRET_FILE,
     STORES,
-    TOKEN_FILE,
     GroupSpec,
     Manifest,
     PeerSettings,
     new_cluster_id,
     new_token,
     operators_token,
-    peer_name,
     read_token,
-    split_name,
 )
 from shardkv.tools.cluster.toml_file import SettingsError, TomlTable
 from shardkv.tools.migration.old_cluster import OldCluster
@@ -35,18 +31,20 @@ from shardkv.tools.migration.old_rules import (
 
 def peer_paths(folder: Path, suffix: str = "") -> list[Path]:
     """The directories in `folder` that are named as peers; with ".toml", their files."""
-    return sorted(path for path in folder.glob("server-*") if path.suffix == suffix and split_name(path.stem))
+    return sorted(path for path in folder.glob(PEER_PATTERN) if path.suffix == suffix and split_name(path.stem))
 
 
 def read_old_manifest(folder: Path) -> Manifest | None:
     """The old `cluster.toml` as a new one, None if there is none. It may be a new one already, if the settings were
     upgraded before the data was here. Then its tokens stay."""
     files = peer_paths(folder, ".toml")
-    if not (folder / FILE).exists():
+    if not (folder / MANIFEST_FILE).exists():
         if files:
-            raise SettingsError(f"{folder / FILE} is missing: all peers are upgraded together, in the folder with it")
+            raise SettingsError(
+                f"{folder / MANIFEST_FILE} is missing: all peers are upgraded together, in the folder with it"
+            )
         return None
-    found = TomlTable.read(folder / FILE)
+    found = TomlTable.read(folder / MANIFEST_FILE)
     found.integer("format", FORMAT, FORMAT)
     local, groups = found.boolean("local", True), {}
     for gid, table in found.numbered("groups", 1 << 16).items():
@@ -92,7 +90,7 @@ def known_addresses(folder: Path, manifest: Manifest) -> dict[Address, str]:
         if "listen" in file:
             host, port = file.address("listen")
             found[{"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port] = path.stem
-    for gid, table in TomlTable.read(folder / FILE).numbered("groups", 1 << 16).items():
+    for gid, table in TomlTable.read(folder / MANIFEST_FILE).numbered("groups", 1 << 16).items():
         for peer, text in enumerate(table.addresses("addresses")):
             found.setdefault(parse_address(text), peer_name(gid, peer))
     return found
@@ -128,13 +126,13 @@ def with_data(manifest: Manifest | None, old: OldCluster) -> Manifest:
 def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> PeerSettings:
     """With what the operator has written into the old file. `up` writes the files of its peers itself."""
     settings = manifest.settings(folder, gid, peer)
-    path = folder / f"{settings.name}.toml"
+    path = settings_file(folder, settings.name)
     if manifest.local or not path.exists():
         return settings
     old = TomlTable.read(path)
     peers = _addresses_in(old)
     if peers.keys() != settings.peers.keys():
-        raise old.wrong("peers", f"group {gid} has other peers in {FILE}")
+        raise old.wrong("peers", f"group {gid} has other peers in {MANIFEST_FILE}")
     settings = replace(
         settings,
         directory=folder / old.text("data"),

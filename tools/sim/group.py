@@ -14,6 +14,7 @@ from shardkv.errors import leaves
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.admin import answer_upgrade, levels_of
 from shardkv.peer.server import Gate, GroupServer
+from shardkv.places import peer_name
 from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
@@ -42,7 +43,7 @@ T = TypeVar("T")
 
 def server_name(gid: int, peer: int) -> str:
     """The name of a peer, which is also its address in a simulation."""
-    return f"server-{gid}-{peer}"
+    return peer_name(gid, peer)
 
 
 class SimNode(Node):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 
+from shardkv.places import peer_name
 from shardkv.tools.checker.picture import OPERATIONS, key_lanes, operation, shortened
 from shardkv.tools.page import BAD, ROLES, Axis, Grid, Kind, Lane, Lanes, Page, Span, group_name, roles
 from shardkv.tools.swarm.run import PASSED, Outcome, Run
@@ -56,7 +57,7 @@ class Story:
     def _role(self, gid: int, peer: int, role: str, term: int) -> None:
         assert self._run is not None
         now = self._run.world.now()
-        name = f"server-{gid}-{peer}"
+        name = peer_name(gid, peer)
         self._changes[name].append((now, role.removeprefix("pre_"), term))
         self._line(now, f"{name} is {role} in term {term}")
 

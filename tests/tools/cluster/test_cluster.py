@@ -11,19 +11,17 @@ from types import SimpleNamespace
 import pytest
 
 import shardkv.peer.host
+from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
 from shardkv.tools.cluster.settings import (
-    FILE,
     GroupSpec,
     Manifest,
     need_manifest,
     new_cluster_id,
-    peer_name,
     read_manifest,
     read_settings,
-    split_name,
     write_manifest,
 )
 from shardkv.tools.cluster.toml_file import SettingsError
@@ -94,7 +92,7 @@ def test_the_manifest_is_synced_before_and_its_folder_after_the_renaming(
 
 def test_a_typo_in_the_manifest_is_told(tmp_path: Path) -> None:
     write_manifest(tmp_path, manifest())
-    path = tmp_path / FILE
+    path = tmp_path / MANIFEST_FILE
     path.write_text(path.read_text(encoding="utf-8").replace("created", "craeted", 1), encoding="utf-8")
     with pytest.raises(SettingsError, match=re.escape("groups.0.craeted: unknown key")):
         read_manifest(tmp_path)
@@ -218,9 +216,9 @@ def test_a_peer_that_exists_is_not_bootstrapped_again(tmp_path: Path) -> None:
 def test_data_without_its_manifest_is_left_alone(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     (tmp_path / "server-1-0").mkdir()
-    with cluster.locked(), pytest.raises(ClusterError, match=re.escape(f"no {FILE}")):
+    with cluster.locked(), pytest.raises(ClusterError, match=re.escape(f"no {MANIFEST_FILE}")):
         cluster.prepare(SMALL)
-    assert not (tmp_path / FILE).exists()
+    assert not (tmp_path / MANIFEST_FILE).exists()
 
 
 def test_a_disk_without_room_is_told_before_anything_is_made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import MAX_SERVERS, MAX_SHARDS
+from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.tools.cluster import settings as module
@@ -216,5 +217,5 @@ def test_the_samples_in_the_module_are_read(tmp_path: Path) -> None:
     (tmp_path / "peer.toml").write_text(peer)
     settings = read_settings(tmp_path / "peer.toml")
     assert (settings.name, settings.keep_exports, len(settings.routes)) == ("server-1-0", 0, 1)
-    (tmp_path / module.FILE).write_text(cluster)
+    (tmp_path / MANIFEST_FILE).write_text(cluster)
     assert need_manifest(tmp_path).groups[0].incarnations == (4711, 4712, 4713)

@@ -1,0 +1,78 @@
+"""The names of peers, and the files in a cluster's directory.
+
+    cluster.toml              what the cluster consists of (`shardkv.tools.cluster.settings`)
+    cluster.secret            the token that the peers prove to each other
+    admin.token               the operator's token, or any other token of the cluster
+    ca.crt                    with TLS: the authority that has signed the peers' certificates
+    server-1-0.toml           the settings of a peer
+    server-1-0/               the data of this peer, unless its settings name another directory
+    logs/server-1-0.jsonl     its events since it was created
+    run/server-1-0.pid        locked by its process (`shardkv.tools.cluster.processes`)
+    lock                      locked by the command that starts or stops something
+
+Clients, peers and commands all import this module, so it must stay cheap.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+DEFAULT_FOLDER = "shardkv-data"
+"""The cluster's directory, if nobody names one."""
+MANIFEST_FILE = "cluster.toml"
+SECRET_FILE = "cluster.secret"
+TOKEN_FILE = "admin.token"
+CA_FILE = "ca.crt"
+LOCK_FILE = "lock"
+LOGS_FOLDER = "logs"
+RUN_FOLDER = "run"
+
+PEER_PREFIX = "server-"
+PEER_PATTERN = f"{PEER_PREFIX}*-*"
+"""Matches the directories of all peers, and their files too."""
+
+
+def peer_name(gid: int, peer: int) -> str:
+    """The name of a peer, its directory and its files. Unlike its address, it never changes."""
+    return f"{PEER_PREFIX}{gid}-{peer}"
+
+
+def split_name(name: str) -> tuple[int, int] | None:
+    """The inverse of `peer_name`. None if `name` is not a peer's name."""
+    parts = name.removeprefix(PEER_PREFIX).split("-")
+    if len(parts) != 2 or not all(part.isascii() and part.isdecimal() for part in parts):
+        return None
+    gid, peer = int(parts[0][:10]), int(parts[1][:10])
+    return (gid, peer) if peer_name(gid, peer) == name else None
+
+
+def settings_file(folder: Path, name: str) -> Path:
+    """The settings of the peer with this name."""
+    return folder / f"{name}.toml"
+
+
+def pid_file(folder: Path, name: str) -> Path:
+    """The file that the process of this peer keeps locked."""
+    return folder / RUN_FOLDER / f"{name}.pid"
+
+
+def log_file(folder: Path, name: str) -> Path:
+    """The events of this peer."""
+    return folder / LOGS_FOLDER / f"{name}.jsonl"
+
+
+def peer_directories(folder: Path) -> list[Path]:
+    """The directories in `folder` that look like those of peers, sorted by name."""
+    return sorted(path for path in folder.glob(PEER_PATTERN) if path.is_dir())
+
+
+def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
+    """All that a client needs of the manifest: the addresses of the controllers, and the cluster's id. Other keys are not
+    checked, so a client can also use the directory of a later release. Raises `ValueError`."""
+    import tomllib
+
+    try:
+        found = tomllib.loads((folder / MANIFEST_FILE).read_text(encoding="utf-8"))
+        return tuple(found["groups"]["0"]["addresses"]), bytes.fromhex(found["cluster"])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error

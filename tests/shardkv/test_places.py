@@ -1,0 +1,28 @@
+"""The names of peers, and what a client reads of a cluster's directory."""
+
+import pytest
+
+from shardkv.places import MANIFEST_FILE, peer_directories, peer_name, read_contact, settings_file, split_name
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.settings import write_manifest
+
+
+def test_a_client_reads_what_the_commands_wrote_also_with_keys_of_a_later_release(tmp_path):
+    manifest = Layout().local_manifest()
+    write_manifest(tmp_path, manifest)
+    assert read_contact(tmp_path) == (manifest.controllers, manifest.cluster)
+    file = tmp_path / MANIFEST_FILE
+    file.write_text("later = true\n" + file.read_text())
+    assert read_contact(tmp_path) == (manifest.controllers, manifest.cluster)
+
+
+@pytest.mark.parametrize("name", ["1-0", "server-1", "server-1-0-0", "server-01-0", "server-server-1-0", "server--1-0"])
+def test_only_what_peer_name_makes_is_a_name(name):
+    assert split_name(name) is None
+    assert split_name(peer_name(12, 3)) == (12, 3)
+
+
+def test_the_settings_of_a_peer_are_not_its_directory(tmp_path):
+    (tmp_path / "server-1-0").mkdir()
+    settings_file(tmp_path, "server-1-0").touch()
+    assert peer_directories(tmp_path) == [tmp_path / "server-1-0"]
