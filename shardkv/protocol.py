@@ -115,7 +115,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENT
 
 
 class Method(IntEnum):
-    """The calls that a group's peers answer. 8 to 31 are reserved for more calls of this module."""
+    """The calls that a group's peers answer. Numbers up to 31 are for the calls of this module."""
 
     GET = 1
     WRITE = 2

@@ -588,8 +588,8 @@ class Options(TypedDict, total=False):
     and raises `Maybe`."""
     resend: bool
     """Only with `sessions=False`. After a lost reply, a put with a version is sent again, as the labs' clerk does it.
-    It raises `Maybe` only if the key has another version by then. Use this only if nobody deletes keys: a deleted key
-    gets the same versions again."""
+    It raises `Maybe` only if the key has another version by then. Use this only if nobody deletes keys: after a delete,
+    a put with version 0 can take effect a second time."""
     routes: Mapping[str, str] | None
     """Other addresses to dial: the client dials `routes[address]` instead of `address`."""
 
