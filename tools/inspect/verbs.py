@@ -54,6 +54,7 @@ VERBS = {
     "log": Verb("log:log"),
     "follow": Verb("log:follow"),
     "verify": Verb("verify:verify"),
+    "shape": Verb("survey:shape"),
     "sketch": Verb("traces:sketch"),
     "trace": Verb("traces:trace"),
     "get": Verb("state:get"),

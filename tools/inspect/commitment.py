@@ -1,0 +1,137 @@
+"""Whether an entry is committed, decided from all peers of its group that are at hand: yes, no or unknown.
+
+The commit index on a disk lags, so it proves only what is below it. An entry is *committed* if no leader can ever be
+elected without it. These are the proofs:
+
+* A peer has stored that it is committed.
+* A majority of the voters has it, and is still in the entry's term. A majority alone is not enough: a peer that got
+  the entry from a later leader may lose it again (figure 8 of the Raft paper).
+* All voters are at hand and stopped, a majority has it, and the logs of the others end before it.
+* A later entry of the same log is committed.
+
+It is *not committed* if it can never be: a committed entry of another term has its index, or one of a later term comes
+before it. Everything else is *unknown*. The first, second and fourth proof stay true for ever, so the peers may be
+read at different moments. Learners, recovering peers and disks that were replaced count for no majority.
+
+`survey.log_shape` reads a shape, and `gather.commitment_of` asks several places for theirs.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from operator import itemgetter
+from typing import Literal
+
+from shardkv.raftlog.types import ZERO, LogId
+from shardkv.tools.inspect.words import Row
+
+Committed = Literal["yes", "no", "unknown"]
+
+
+@dataclass(frozen=True)
+class LogShape:
+    """A peer's log at one moment, without the contents of its entries.
+
+    `term` is the stored term, and `commit` the last index that the peer has stored as committed. `first` is the lowest
+    position that it knows, and `ends` has the last position of each term from there on. `voters` are the (peer,
+    incarnation) of its latest membership. `counts`: it is neither recovering nor forming.
+    """
+
+    peer: int
+    incarnation: int
+    term: int
+    commit: int
+    first: LogId
+    ends: tuple[LogId, ...]
+    voters: tuple[tuple[int, int], ...]
+    counts: bool = True
+    running: bool = False
+
+    @classmethod
+    def from_row(cls, row: Row) -> LogShape:
+        """From its fields, after they went through JSON."""
+        ends, voters = tuple(LogId(*at) for at in row["ends"]), tuple((peer, disk) for peer, disk in row["voters"])
+        return cls(**{**row, "first": LogId(*row["first"]), "ends": ends, "voters": voters})
+
+    @property
+    def last(self) -> LogId:
+        """Where the log ends."""
+        return self.ends[-1]
+
+    def position(self, index: int) -> LogId | None:
+        """The position at an index. None if the log ends before it, or has compacted it."""
+        if not self.first.index <= index <= self.last.index:
+            return None
+        return LogId(self.ends[bisect_left(self.ends, index, key=itemgetter(1))].term, index)
+
+    def holds(self, at: LogId) -> bool | None:
+        """Whether the peer has this entry, or its effect. None if it has compacted the index, and the term is lost."""
+        if at.index >= self.first.index:
+            return self.position(at.index) == at
+        return None if at.term < self.first.term else at.term == self.first.term
+
+    def runs(self) -> Iterator[tuple[int, int, int]]:
+        """(term, first known index, last index) for each term."""
+        start = self.first.index
+        for term, index in self.ends:
+            yield term, start, index
+            start = index + 1
+
+
+class Commitment:
+    """What the logs of one group prove together. `last` is the greatest position that is certainly committed."""
+
+    def __init__(self, logs: Iterable[LogShape]) -> None:
+        self.logs = tuple(logs)
+        self._through: dict[int, int] = {}  # term -> the highest index of it that is committed
+        self._since: dict[int, int] = {}  # term -> the lowest one that is known
+        for log in self.logs:
+            self._add(log, log.commit)
+        for at in _on_a_majority(self.logs):
+            self._through[at.term] = max(at.index, self._through.get(at.term, 0))
+        before = None
+        while before != self._through:  # a log with older entries passes the proof on to them
+            before = dict(self._through)
+            for log in self.logs:
+                self._add(log, self.through(log))
+        self.last = max((LogId(*at) for at in self._through.items()), default=ZERO)
+
+    def of(self, at: tuple[int, int]) -> Committed:
+        """Whether the entry at (term, index) is committed."""
+        term, index = at
+        if index <= self._through.get(term, 0):
+            return "yes"
+        later = any(other > term and since <= index for other, since in self._since.items())
+        earlier = any(other < term and last >= index for other, last in self._through.items())
+        return "no" if later or earlier else "unknown"
+
+    def through(self, log: LogShape) -> int:
+        """The last index of this log that is certainly committed."""
+        known = (min(index, self._through.get(term, 0)) for term, index in log.ends)
+        return max(log.commit, *known)
+
+    def _add(self, log: LogShape, commit: int) -> None:
+        for term, first, last in log.runs():
+            if first <= commit:
+                self._through[term] = max(min(last, commit), self._through.get(term, 0))
+                self._since[term] = min(first, self._since.get(term, first))
+
+
+def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
+    """Positions that are safe because of who has them."""
+    voters: dict[int, int] = {}
+    for log in logs:
+        for peer, incarnation in log.voters:
+            voters[peer] = max(incarnation, voters.get(peer, 0))
+    newest = sorted(logs, key=lambda log: (log.term, log.last))  # of two copies of a disk, the later one counts
+    counted = {log.peer: log for log in newest if log.counts and log.incarnation >= voters.get(log.peer, 1 << 64)}
+    quorum = len(voters) // 2 + 1
+    at_rest = len(counted) == len(voters) and not any(log.running for log in logs)
+    for at in {at for log in counted.values() for at in log.ends}:
+        holders = [log for log in counted.values() if log.holds(at)]
+        in_its_term = sum(log.term == at.term for log in holders)
+        no_rival = at_rest and all(log.holds(at) or log.last < at for log in counted.values())
+        if in_its_term >= quorum or (no_rival and len(holders) >= quorum):
+            yield at
