@@ -1,10 +1,6 @@
 """How values and messages are encoded, on the network and on disk: as CBOR arrays.
 
-    entry       [term, index, kind, level, time_ms, data]
-    membership  [[[id, incarnation], ...] voters, [...] learners, level]    without the level if it is 1
-    hard state  [term, vote | null, commit, mode, recover_to, highest, log_end]    the last three are positions
-    position    [term, index]
-    message     [number of its class, its fields in order ...]    `VoteReply.behind` is in the number
+docs/disk-format.md has positions, entries, memberships and the hard state, and docs/protocol.md the messages.
 
 **The rule of this module**: the decoder checks every type and every limit, and returns a complete value or raises
 `CodecError`. So nobody can harm a server with strange bytes. Bytes after the value are an error. So are features of

@@ -1,36 +1,19 @@
-"""What a peer stores on disk: the schema of its two databases, and the reads and writes of each record.
+"""What a peer stores on disk: the reads and writes of each record of its two databases, log/ and state/.
 
-    log/    synced before other peers are told                    state/  written later, in batches
-      meta     format  the stamp (shardkv.store.stamp)              meta    format   the stamp
-               hard    the hard state                                       applied  [position, membership, state hash]
-               base    [position, membership] of the last                   time     the group's time there, in ms
-                       compacted entry                                      slot     0 or 1: which tables are live
-               boot    how often the peer has started               T@0, T@1 for each table T of the state machine
-               intent  [position, membership] of a snapshot
-                       that is being installed
-               clock   [the group's time, the wall time, boot]
-                       (shardkv.raftlog.group_clock); may be missing
-      entries  index (u64 BE) -> entry
-      journal  0 -> the second copy of the hard state
-               number (u64 BE) -> [time_ms, boot, name, term, peer or null]
+docs/disk-format.md has the tables, their records, and what a crash can leave of them. `shardkv.raftlog.codec` encodes the
+payloads, and the store adds a checksum to each.
 
-Payloads are the CBOR arrays of `shardkv.raftlog.codec`. The store adds a checksum to each record.
+**The rule of this module**: what must be true together is written in one transaction.
 
-**The rule of this module**: what must be true together is written in one transaction. So a crash can leave only this:
-
-* *A save* is there completely or not at all: hard state, truncation and new entries.
-* *Effects in state/* are there together with `applied`, or not at all. It is normal that state/ is behind the log.
-  The peer then applies the missing entries again.
+* *A save* has the hard state, the truncation and the new entries (`write_save`).
+* *Effects in state/* are written with `applied`.
 * *The base* moves in the transaction that compacts the log, and never beyond the `applied` that is durable in state/.
-* *Entries at or below the base* may still be there. A peer keeps them for followers that are behind
-  (`shardkv.raftlog.rsm`). A start does not need them.
-* *The installation of a snapshot* has four steps: (0) write `intent` in log/; (1) change `slot` and `applied` in
-  state/, in one transaction; (2) move the log's base and delete `intent`, in one transaction; (3) acknowledge the
-  snapshot. If a start finds an `intent`, it repeats step 2 if step 1 was done. Otherwise it deletes the `intent`.
-
+  A start does not need the entries at or below it (`shardkv.raftlog.rsm` says who does).
 * *The stamp* of a database has the format of the highest level that was ever stored in it (`mark_level`).
+* *The installation of a snapshot* changes both databases, so it has steps: (0) `write_intent`, (1) `write_flip`,
+  (2) `write_reset`, (3) acknowledge the snapshot.
 
-Anything else is damage. `shardkv.raftlog.recovery` repairs it or refuses to start.
+`shardkv.raftlog.recovery` finishes an installation that was interrupted. It repairs damage, or refuses to start.
 
 **Why there are two copies of the hard state.** The hard state holds the peer's term and vote. Without them the peer
 may not vote, so one bad page must not destroy both copies. The second copy is in the journal because each table is a

@@ -1,102 +1,10 @@
-r"""The requests and replies of a group's peers, and the commands in its log.
+"""The requests and replies of a group's peers, and the commands in its log: their numbers, limits and encoding.
 
-This module decides the format. It is version 1. Everything is encoded as CBOR: arrays of integers, byte strings,
-text, null and booleans. A key is a byte string of 0 to `MAX_KEY_BYTES` bytes, a value one of at most
-`MAX_VALUE_BYTES`. Versions start at 1; version 0 means that the key is missing.
+docs/protocol.md has the arguments and replies of each method and command, and the order of the commands that move a shard.
 
-**Requests** have a method (`Method`) and arguments. **Replies** are arrays [code, fields ...]. `Code` lists the codes
-and their fields. The fields of an OK reply depend on the method:
-
-    method        arguments                                      fields of the OK reply
-    GET           [key]                                          [value, version]
-    WRITE         [client, seq, acked_below, as_of, command]     see the commands below
-    MOVE          as WRITE, for the commands that move shards
-    SCAN          [shard, start, stop | null, limit, max_bytes]  [[[key, value, version] ...], more]
-    READ_SHARD    [shard, num, after, max_bytes]                 [summary, entries, last, more]
-    STATUS        []                                             [[[shard, state, num, gid | null, rows, size,
-                                                                    sessions, tick] ...]]
-    GET_MANY      [[key ...]]                                    [[reply of GET per key, or [LATER] ...]]
-    TTL           [key]                                          [ms until the key expires | null]
-    TICK          [shard]                                        [the shard's tick]
-    WATCH         [shard, prefix, exact, after | null]           [position, [[key, value | null, version] ...]]
-    CHANGES       as WATCH                                       as WATCH, and [complete]
-
-* SCAN returns the rows with start <= key < stop. After a page that ends with key k, the next one starts at k +
-  b"\\0". A row with the value null is only such a key k: it has expired.
-* WATCH returns the newest state of the keys that changed after position `after`, in the order of their last changes.
-  The value of a removed key is null. If nothing has changed, the reply comes later, with no keys after `WATCH_S` at
-  the latest. Without `after`, it returns the present position at once. BEHIND means that the position is too old.
-* CHANGES is a WATCH that does not wait. `complete` says that no key is left for the next page, and that no key of the
-  shard has expired without a change for it. Peers before 0.2.0 refuse this method.
-* In WRITE, `client` 0 means that there is no session. MOVE is always sent without one. `seq`,
-  `acked_below` and `as_of` belong to the client's session on the shard (`shardkv.raftlog.sessions`).
-* `shardkv.peer.admin` describes the calls about a peer, `shardkv.ctrler.api` the calls of the controllers.
-
-**Commands** are what WRITE carries and what the log stores. They are arrays that begin with a tag (`Tag`):
-
-    command       array                                          fields of the OK reply
-    PUT           [1, key, value, version | null]                [new version]
-    DELETE        [2, key, version | null]                       [version that was deleted]
-    TRANSACT      [3, [check ...], [step ...], [step ...]]       [[all checks hold, result of each step ...]]
-    EXPIRE        [4]                                            [whether more keys have expired]
-    FREEZE        [16, shard, num, gid, [address ...], level]    [summary]
-    INSTALL_CHUNK [17, shard, num, after, entries, level]        [position]            or RESUME, INSTALLED
-    INSTALL       [18, shard, num, summary, level]               []                    or RESUME
-    DELETE_SHARD  [19, shard, num]                               []                    or INSTALLED
-    KEEP          [20, shard, num]                               []
-    REVOKE        [21, shard, num]                               []
-
-In PUT and DELETE, version null means any version. A new key has version 1, or a greater one if keys of its shard were
-removed before, or a move of it was cancelled: an old version never fits a new key.
-
-TRANSACT checks some keys of one shard. If all checks hold, it does the first steps, otherwise the second ones; all of
-them or none. EXPIRE removes keys whose time is over. Only the leader itself proposes it. Steps, with their results:
-
-    check     [key, version | null, value | null]    the key has this version (0: it is missing) or value, or exists
-    GET       [1, key]                               [value, version, ms until it expires | null], null if missing
-    PUT       [2, key, value, ttl]                   the new version
-    DELETE    [3, key]                               the deleted version, 0 if the key was missing
-    ADD       [4, key, amount]                       the new number; a missing key counts as 0
-    APPEND    [5, key, value]                        the new length; a missing key counts as empty
-    EXPIRE    [6, key, ttl]                          whether the key exists
-    TRANSACT  [7, [check ...], [step ...], [step ...]]   as the command; its checks see what the steps before it did
-
-`ttl` is in ms; null means that the key does not expire, and for PUT, -1 keeps what it has. A plain PUT ends the expiry.
-
-`num` is the number of the configuration that moves the shard. In
-FREEZE, `gid` and the addresses say where the shard goes. `level` is the cluster's (`shardkv.raftlog.levels`), and left
-out if it is 1. A group of another level replies BAD_REQUEST, so no shard moves between levels.
-
-**To move a shard** from its source group to its target group, a controller sends:
-
-1. INSTALL_CHUNK without entries (after = b"", entries = b"") to the target. The reply says where the copy continues.
-   If the target is down, the change waits here, and the source still serves the shard.
-2. FREEZE to the source. Now nobody serves the shard.
-3. READ_SHARD to any peer of the source, page by page. A peer that has not applied the freeze yet replies NOT_YET.
-   Each page goes to the target as INSTALL_CHUNK, with the same `after` and the same `entries`.
-4. INSTALL to the target, with the summary from the source. Now the target serves the shard.
-5. DELETE_SHARD to the source.
-
-A shard without a source is created by INSTALL with `summary_without_source`. A shard that still holds keys can't be
-unassigned: the source replies REFUSED to a FREEZE without a target.
-
-**To cancel a move**, a controller sends DELETE_SHARD to the target if that may have got an INSTALL. If the reply is
-INSTALLED, the shard stays there. Otherwise KEEP goes to the source, which serves the shard again. REVOKE deletes a
-shard that is already served. It is for a target that did not answer, so that an operator accepted the loss of its
-writes.
-
-All these commands may be repeated, and several controllers may send them at the same time.
-
-    summary    [rows, size, hash (16 bytes), sessions, hash of the sessions, tick, horizon, changes, removed, time_ms,
-                last position]
-    entries    b"" or the CBOR array [position, payload, position, payload ...], in ascending order. A position is
-               b"\\0" + key (the payload is the row), b"\\1" + client, 8 bytes (the payload is the session), or
-               b"\\1" + client + seq, 16 bytes (the payload is a long reply)
-
-**Replies under a session** have one more item at the end, also OK replies: the shard's `tick`. The client remembers
-the greatest tick of each shard, and sends it as `as_of`. If it has no recent one, it asks with TICK first; a server
-that does not know this method refuses it. The body of a reply to WRITE may be the array itself, or a byte string that
-contains the array.
+**The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
+level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES
+and TICK: its callers must be able to do without.
 """
 
 from __future__ import annotations
@@ -706,7 +614,7 @@ class Code(IntEnum):
     """The first item of a reply. Each text begins with the fields that follow the code."""
 
     OK = 0
-    """The fields depend on the method and the command; see the head of this module."""
+    """The fields depend on the method and the command; see docs/protocol.md."""
     NO_KEY = 1
     """[] The key is missing."""
     VERSION = 2

@@ -1,29 +1,10 @@
 """The format of what goes over a connection. This module only converts bytes and values; it uses no socket.
 
-A frame is a length (4 bytes, big-endian) followed by one CBOR array of that length. The length is checked before
-memory is used. Each side begins with a handshake:
+docs/protocol.md describes frames, the handshake, and what follows it.
 
-    caller -> server   [magic, [lowest, highest], kind, cluster id, gid | null, sender, incarnation, to, token id, nonce,
-                        level]
-    server -> caller   [magic, version, answer, reason, cluster id, nonce, proof]
-
-A server with lower `FrameLimits` than those of the protocol adds them to its WELCOME, as [bytes, requests].
-
-If the answer is PROVE, the caller sends its proof in the next frame, and the server answers again (see `access`). If
-the last answer is not WELCOME, the connection is closed.
-
-`lowest` and `highest` are the versions that the caller supports. The server uses the highest version that both
-support. `level` is the highest level that the caller offers (`shardkv.raftlog.levels`); without it, 1. All
-versions follow these rules: the fields above keep their places and meanings, new fields are added at the
-end, and unknown fields are ignored.
-
-After the handshake, it depends on the kind of the connection:
-
-    PEER     one way   [message, ...]                        messages of `codec`, from `sender` to `to`
-    CLIENT   requests  [[call id, method, [arg, ...]], ...]
-             replies   [[call id, body], ...]
-
-No call has the id 0. A reply with this id says that the server is still working on the client's requests.
+**The rules**: the length of a frame is checked before memory is used. In all versions, the fields of the handshake keep
+their places and meanings, new fields are added at the end, and unknown fields are ignored. So any two programs can tell
+each other that they have no version in common.
 """
 
 from __future__ import annotations

@@ -1,44 +1,7 @@
 """The calls about a peer itself: who it is, how it is, and what an operator can ask of it.
 
-    method           arguments              fields of the OK reply
-    PEER_INFO        []                     [{name cluster gid peer incarnation controllers boot version level level_max}]
-    PEER_STATUS      []                     [{...}]: the keys are below
-    PEER_TRANSFER    [peer]                 [whether the leader begins to hand over to this peer]
-    PEER_REPLACE     [peer, incarnation]    [[term, index]]: the group accepts a new disk for a lost one, and the
-                                            new peer recovers up to this position (`shardkv.raftlog.membership`)
-    PEER_SHUTDOWN    []                     [true]: the peer hands over leadership, then its process ends
-    PEER_FAILPOINTS  [spec ...]             [[[name, what, spec, reached] ...]]: sets these failpoints, lists all
-                                            (`shardkv.store.failpoints`)
-    PEER_DISK_IDS    []                     [formed, [[peer, disk id] ...]]: what the peer knows of its group's disks
-                                            (`shardkv.raftlog.membership`)
-    PEER_UPGRADE     [level]                []: the group is at this level, or a higher one (`shardkv.raftlog.levels`)
-    PEER_VIEW        see `shardkv.peer.disk_views`
-
-`version` is that of the peer's program, and `level_max` the highest level that it offers. `level` is the group's, as
-far as the peer knows.
-
-Only the leader answers PEER_REPLACE and PEER_UPGRADE, and only if the caller names the group. If it refuses, the reply
-is REFUSED with the reason. A peer refuses PEER_FAILPOINTS unless it was started for them.
-
-PEER_STATUS returns the keys of PEER_INFO and these:
-
-    role mode term vote leader           see `shardkv.raftlog.node.NodeStatus`; so are the next four lines
-    commit applied flushed last          positions in the log: a number, or [term, index]
-    base log_from snapshots              what is left of the log, and how many snapshots the peer has installed
-    state_hash log_bytes pending_bytes
-    recover_to needs_snapshot
-    requests_sent messages_sent          since the process started. Requests are the messages that expect a reply
-    commits                              of both databases, since they were created. Each one costs two disk barriers
-    shards map_used_bytes                the rows of STATUS (`shardkv.protocol`), and the size of state/
-    no_space health                      `health` is "ok", or the reason why the peer is limited
-    commit_s                             how long the last commits took on average
-    port                                 of the TCP port: {connections clients waiting}, and since the start {refused
-                                         cut answered answered_s}; `cut` says how many connections each limit ended.
-                                         `certificate` is null, or {expires_s file problem} (`shardkv.raftlog.net.tls`)
-    diverged agreed                      {peer: where its state began to differ from the majority's}, and the last
-                                         position where a majority had equal states
-    repaired scrub                       what the last start repaired, and {records rounds found repaired} of the check
-                                         while the peer runs
+docs/protocol.md has the calls, and docs/monitoring.md the keys of the status. `shardkv status --json` prints these keys as
+they are, so each one stays for ever (docs/compatibility.md).
 """
 
 from __future__ import annotations

@@ -1,58 +1,7 @@
-"""The two kinds of TOML files of a cluster: one for each peer, and `cluster.toml` for the whole cluster.
+"""The two kinds of TOML files of a cluster: one for each peer, and `cluster.toml`, the manifest, for the whole cluster.
 
-**The file of a peer**, `server-<gid>-<peer>.toml`, says who the peer is. The peer's data directory says the same. If
-they differ, the peer does not start. The file contains nothing that the peer learns while it runs, so it can be
-copied or written again at any time.
-
-    format = 2                                     # 1 if there is no `level`
-    level = 2                                      # optional: `serve --new` begins with it; the same in the whole group
-    cluster = "8f14e45fceea167a5a36dedd4bea2543"   # 16 bytes in hex, the same in all files of the cluster
-    secret = "2b7e151628aed2a6abf7158809cf4f3c2b7e151628aed2a6abf7158809cf4f3c"  # a token: the peers prove it to each other
-    admin = "6bc1bee22e409f96e93d7e117393172a6bc1bee22e409f96e93d7e117393172a"   # the verifier of the operator's token
-    gid = 1                                        # the group; 0 is the controllers
-    peer = 0                                       # which of [peers] this file is for
-    data = "server-1-0"                            # its data directory, relative to this file
-    listen = "127.0.0.1:20101"                     # optional: listen here, instead of at its own address below
-    controllers = ["127.0.0.1:20001"]              # the controllers, in order of their numbers
-    store = "kvraft"                               # where the controllers keep the configuration: kvraft or kvsrv
-    shards = 12
-    lease_reads = false                            # optional: if true, a leader answers gets under its lease
-    cert = "server-1-0.crt"                        # optional: the peer's certificate, for TLS
-    key = "server-1-0.key"                         # optional: its key, if that is not in the same file
-    ca = "ca.crt"                                  # optional: the authority that must have signed all peers' certificates
-    keep_exports = 0                               # optional: how many exports the peer keeps (`shardkv.peer.exports`)
-    metrics = "127.0.0.1:9100"                     # optional: answer monitors there (`shardkv.peer.metrics`)
-    redis = "127.0.0.1:6379"                       # optional: answer Redis' clients there (`shardkv.redis.server`)
-
-    [limits]                                       # optional: of its port, see `shardkv.raftlog.net.tcp_server.ServerLimits`
-    clients_max = 896
-
-    [routes]                                       # optional: dial the second address instead of the first
-    "127.0.0.1:20102" = "127.0.0.1:40001"
-
-    [peers.0]                                      # all peers of the group, this one too
-    address = "127.0.0.1:20101"
-    incarnation = 4242424242                       # a random number from when the peer was created, also on its disk
-
-**`cluster.toml`**, the manifest, says what the cluster consists of.
-
-    format = 1
-    cluster = "8f14e45fceea167a5a36dedd4bea2543"
-    local = true            # `shardkv up` runs the peers on this machine. false: `shardkv init` made the cluster
-    published = false       # the first configuration exists
-    join = true             # the first groups share the shards. false: group 1 owns all, and the others wait
-    shards = 12
-    store = "kvraft"
-    lease_reads = false
-    keep_exports = 0
-    redis = 0               # the port for Redis' clients of the first peer; see `Manifest.redis`
-    source = "6bc1bee22e409f96e93d7e117393172a"   # optional: the hash of the keys that `up --from` has yet to copy
-
-    [groups.0]              # the controllers; shard groups start at 1
-    created = true          # the directories of all peers exist; none will be created again
-    active = true           # the peers run while the cluster is up; false after `group remove`
-    addresses = ["127.0.0.1:20001", "127.0.0.1:20002", "127.0.0.1:20003"]    # of peers 0, 1 and 2
-    incarnations = [4711, 4712, 4713]
+docs/settings.md has all keys. The file of a peer contains nothing that the peer learns while it runs, so it can be copied
+or written again at any time.
 
 **The rule about `created`**: a peer's directory is created once. A peer that starts again from an empty disk has
 forgotten its votes, and could lose acknowledged writes. So:

@@ -5,21 +5,7 @@ files grow, because it cannot reuse pages. Records are checked by their checksum
 directory is filled under the name NAME.new, verified and synced, and only then renamed: after a crash there is
 nothing under its name.
 
-An export is one file, written and read as a stream:
-
-    file    = magic (8 bytes, b"SKVEXP\\r\\n") | frame ...
-    frame   = kind (1 byte) | length of the body (u32) | body | CRC-32 (u32) over (offset of the frame (u64), kind,
-              length, body); numbers are big-endian
-
-    "H"  first, once     CBOR [format version, [stamp ...]], stamp = [kind, cluster, gid, peer, incarnation, engine,
-                         generation, version]; the environments follow in this order
-    "T"  a table begins  CBOR [kind of the environment, name of the table]
-    "R"  a record of it  length of the key (u16) | key | payload; keys ascend
-    "E"  the table ends  CBOR [number of records]
-    "Z"  last, once      CBOR [number of tables, number of records, SHA-256 of all bytes before this frame]
-
-So a file that was cut has no "Z", a flipped bit makes a checksum wrong, and a frame that was moved has the wrong
-offset.
+An export is one file, written and read as a stream. docs/disk-format.md has its format.
 
 `restore_peer` creates a peer of a new cluster. The first import into a folder creates its `cluster.toml`, with a new
 cluster id and free ports of this machine, and the others add their groups. The old cluster and the new one can run

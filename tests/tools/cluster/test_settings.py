@@ -1,6 +1,5 @@
 """The file of one peer: what was written is read again, and every mistake is told in one line."""
 
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,11 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import MAX_SERVERS, MAX_SHARDS
-from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.tools.cluster import settings as module
-from shardkv.tools.cluster.settings import PeerSettings, need_manifest, read_settings, settings_text
+from shardkv.tools.cluster.settings import PeerSettings, read_settings, settings_text
 from shardkv.tools.cluster.toml_file import SettingsError, toml_text
 
 PEERS = {0: ("127.0.0.1", 20101), 1: ("127.0.0.1", 20102)}
@@ -209,13 +207,3 @@ def test_toml_is_read_as_it_was_written(text: str, number: int, truth: bool) -> 
 
 def test_limits_are_those_of_the_houses_below() -> None:
     assert (module.MAX_SHARDS, module.MAX_GROUP_PEERS) == (MAX_SHARDS, MAX_SERVERS)
-
-
-def test_the_samples_in_the_module_are_read(tmp_path: Path) -> None:
-    parts = (module.__doc__ or "").partition("**`cluster.toml`**")
-    peer, cluster = ("\n".join(re.findall(r"^    (.*)$", part, re.MULTILINE)) for part in (parts[0], parts[2]))
-    (tmp_path / "peer.toml").write_text(peer)
-    settings = read_settings(tmp_path / "peer.toml")
-    assert (settings.name, settings.keep_exports, len(settings.routes)) == ("server-1-0", 0, 1)
-    (tmp_path / MANIFEST_FILE).write_text(cluster)
-    assert need_manifest(tmp_path).groups[0].incarnations == (4711, 4712, 4713)
