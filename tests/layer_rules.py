@@ -42,7 +42,6 @@ ONE_MODEL = "tools/simnet/"
 PENDING = (
     *("tools/cluster/local.py:", "shardkv/peer/admin.py:"),
     *("shardkv/client/api.py:", "shardkv/redis/connection.py:"),
-    "tools/sim/client.py:",
 )
 
 

@@ -2,7 +2,7 @@
 
 A *link* is a pair of hosts, `(source, target)`. A cut is a set of links on which nothing arrives. Everything that cuts a
 network takes its cuts from here: the simulation (`shardkv simulate`), chaos with real processes, and the faults for
-users' tests. This module only chooses the links.
+users' tests. This module chooses the links, and `CutLinks` holds them for both simulated networks.
 
 To add a kind, write a function that draws it, and a `Cut` with its name and description in `CUTS`. Chaos and users'
 tests then have it. The simulation also needs a function in `shardkv.tools.swarm.faults`, which says how often it comes.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import combinations
 from random import Random
 
 Link = tuple[str, str]
@@ -45,6 +46,32 @@ def between(some: Iterable[str], others: Iterable[str]) -> set[Link]:
     """All links between a host of the one side and a host of the other, in both directions."""
     others = list(others)
     return {link for a in some for b in others if a != b for link in ((a, b), (b, a))}
+
+
+class CutLinks(set[Link]):
+    """The links of a simulated network that are cut now. It is a set, because each packet is looked up in it."""
+
+    def cut(self, links: Iterable[Link]) -> set[Link]:
+        """Cut these links. Returns those that were open."""
+        new = set(links) - self
+        self.update(new)
+        return new
+
+    def mend(self, links: Iterable[Link]) -> set[Link]:
+        """Open these links. Returns those that were cut."""
+        closed = self.intersection(links)
+        self.difference_update(closed)
+        return closed
+
+    def of_host(self, name: str) -> set[Link]:
+        """Those from and to one host."""
+        return {link for link in self if name in link}
+
+
+def across(sides: Iterable[Iterable[str]]) -> set[Link]:
+    """All links between hosts of different sides."""
+    parts = [list(side) for side in sides]
+    return {link for one, other in combinations(parts, 2) for link in between(one, other)}
 
 
 def _isolate(hosts: Hosts, rng: Random) -> set[Link]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from itertools import pairwise
 from random import Random
 
 import pytest
+import trio
 
+from shardkv.testing import Simulation, World
 from shardkv.tools.cuts import (
     CLIENTS,
     CUTS,
@@ -16,8 +19,10 @@ from shardkv.tools.cuts import (
     RING,
     SPLIT,
     Cut,
+    CutLinks,
     Hosts,
     Link,
+    across,
     between,
     describe,
 )
@@ -107,3 +112,28 @@ def test_a_cut_in_words() -> None:
     assert describe({("a", "b"), ("c", "b")}) == "a, c cannot reach b"
     assert describe(between(["a"], ["b"]) | {("a", "c")}) == "a cannot reach b, c; b cannot reach a"
     assert describe(set()) == ""
+
+
+def test_cut_links_say_what_has_changed() -> None:
+    links = CutLinks()
+    assert links.cut([("a", "b")]) == {("a", "b")}
+    assert links.cut(across(["a", "bc"])) == {("b", "a"), ("a", "c"), ("c", "a")}
+    assert links.mend([("b", "c"), *links.of_host("c")]) == {("a", "c"), ("c", "a")}
+    assert links == between("a", "b")
+
+
+def test_a_host_on_no_side_reaches_all_in_one_simulated_network_and_nobody_in_the_other() -> None:
+    async def messages(world) -> None:
+        for name in "abcd":
+            world.net.host(name)
+        world.net.partition(["a"], ["b"])
+        assert not any(world.net.reaches(*link) for link in between("abcd", "abcd"))
+
+    async def sockets() -> None:
+        a, b, c = (world.host(name, trio.sleep_forever) for name in "abc")
+        world.net.partition(["a"], ["b"])
+        assert world.net.reaches(c, a) and world.net.reaches(b, c) and not world.net.reaches(a, b)
+
+    Simulation(1, 60)(messages)
+    with closing(World()) as world:
+        world.run(sockets)

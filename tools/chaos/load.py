@@ -30,7 +30,7 @@ from shardkv.tools.chaos.system import System
 from shardkv.tools.checker.history import NOT_TOLD, History, Op, to_line
 from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.search import Model, Verdict
-from shardkv.tools.machines.machine_cluster import CommandClient
+from shardkv.tools.machines.client import CommandClient
 from shardkv.tools.watchers_and_holders import PREFIX, Holders, RecipeBroken, Watcher, flood, replace_item
 
 BLOCKED_S = 0.5
@@ -168,6 +168,17 @@ class MachineClient(CommandClient):
         """See `CommandClient`."""
         self._client.meter.begin(self._client.name)
         reply = await super().call(command)
+        self._client.meter.end(self._client.name, write=True, answered=True)
+        return reply
+
+    async def once(self, command: bytes) -> bytes:
+        """See `CommandClient`."""
+        self._client.meter.begin(self._client.name)
+        try:
+            reply = await super().once(command)
+        except (shardkv.Maybe, shardkv.Unavailable):
+            self._client.meter.end(self._client.name, write=True, answered=False)
+            raise
         self._client.meter.end(self._client.name, write=True, answered=True)
         return reply
 

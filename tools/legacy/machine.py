@@ -1,4 +1,4 @@
-"""State machines that were written for the first release."""
+"""State machines that were written for the first release, and the replies that its simulated clients got."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import inspect
 from typing import Any, Protocol
 
 from shardkv.raftlog import machine as today
-from shardkv.raftlog.machine import AppliedAt, SessionRefusal
+from shardkv.raftlog.machine import Applied, AppliedAt, NotLeader, NotTaken, OperationOutcome, SessionRefusal, Unknown
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import ReadTxn, WriteTxn
 
@@ -74,3 +74,26 @@ class _Adapter(today.StateMachine):
 
     def state_hash(self, txn: ReadTxn) -> bytes:
         return self._old.state_hash(txn)
+
+
+OLD_SUBMIT = 1
+"""The method of an old simulated client. Its `once` returns the whole outcome, of which today's replies have only a part."""
+
+
+def old_reply(outcome: OperationOutcome) -> list[Any]:
+    """The reply to `OLD_SUBMIT`."""
+    match outcome:
+        case Applied(reply, at):
+            return [0, reply, *at]
+        case NotLeader(leader):
+            return [1, leader]
+        case NotTaken(why):
+            return [2, why]
+        case Unknown(why):
+            return [3, why]
+
+
+def old_outcome(reply: list[Any]) -> OperationOutcome:
+    """The reverse of `old_reply`."""
+    kind, value, *at = reply
+    return Applied(value, LogId(*at)) if at else {1: NotLeader, 2: NotTaken, 3: Unknown}[kind](value)

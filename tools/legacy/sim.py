@@ -7,7 +7,7 @@ from typing import Any
 
 from shardkv.raftlog.machine import OperationOutcome, plain
 from shardkv.tools.cuts import Cut, between
-from shardkv.tools.legacy.machine import adapted
+from shardkv.tools.legacy.machine import OLD_SUBMIT, adapted, old_outcome
 from shardkv.tools.sim import checks, client, faults
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.group import SimGroup, start_group
@@ -42,6 +42,11 @@ async def make_cluster(
 
 class GroupClient(client.GroupClient):
     """Its `once` returns the outcome, where today's returns the reply or raises."""
+
+    _method = OLD_SUBMIT
+
+    def _decoded(self, reply: Any) -> OperationOutcome:
+        return old_outcome(reply)
 
     async def once(self, command: bytes) -> OperationOutcome:  # type: ignore[override]
         """`Applied`, `NotLeader`, `NotTaken` or `Unknown`."""

@@ -2,6 +2,7 @@
 
 simple_machine     the base class
 determinism        checks a machine without a cluster
+client             sends it commands, in a simulation or over TCP
 machine_peer       a real peer that runs one
 machine_cluster    a group of such peers
 """

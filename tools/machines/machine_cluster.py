@@ -8,30 +8,26 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from random import Random, SystemRandom
+from random import SystemRandom
 
 import trio
 
 from shardkv.client.api import find_token
-from shardkv.protocol import Code, Method
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, ProcessCluster
 from shardkv.tools.cluster.peer_calls import peer_statuses
 from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id
 from shardkv.tools.legacy.names import legacy_options
+from shardkv.tools.machines.client import CommandClient
 from shardkv.tools.machines.machine_peer import create_machine_peer
 
 GID = 0
-TRY_S = 1.0
-"""How long a client waits for the answer of one peer."""
-PAUSE_S = (0.01, 0.05)
-"""How long it waits between two tries."""
 ANSWER_S = 30.0
 EQUAL_S = 30.0
 """How long it may take until all peers have applied the same commands."""
@@ -69,49 +65,6 @@ class RunsMachine(LocalCluster):
         """There is no configuration."""
 
 
-class CommandClient:
-    """Sends commands to such a group. Use it for one call at a time. `on_retry` is called before a command is sent again."""
-
-    def __init__(
-        self, rpc: RpcClient, addresses: Sequence[str], rng: Random, on_retry: Callable[[], None] = lambda: None
-    ) -> None:
-        self.retries = 0
-        """How often `call` had to send a command again."""
-        self._rpc = rpc
-        self._addresses = addresses
-        self._rng = rng
-        self._on_retry = on_retry
-        self._id = rng.getrandbits(63) | 1
-        self._number = 0
-        self._address = addresses[0]
-
-    async def call(self, command: bytes) -> bytes:
-        """Send a command again and again until there is a reply, and return that.
-
-        The command takes effect exactly once, if the state machine has sessions. `call` waits for ever. If it is cancelled,
-        the command may have taken effect, or may still do so.
-        """
-        self._number += 1
-        operation = [self._id, self._number, self._number, 0, command]
-        while (reply := await self._try(operation)) is None:
-            self.retries += 1
-            self._on_retry()
-            await trio.sleep(self._rng.uniform(*PAUSE_S))
-        return reply
-
-    async def _try(self, operation: list[object]) -> bytes | None:
-        try:
-            reply = await self._rpc.call(self._address, int(Method.WRITE), operation, gid=GID, timeout_s=TRY_S)
-        except CallFailed:
-            self._address = self._rng.choice(self._addresses)
-            return None
-        if type(reply) is bytes:
-            return reply
-        hint = reply[2] if reply[:1] == [Code.NOT_LEADER] and len(reply) > 2 else None
-        self._address = hint if isinstance(hint, str) else self._rng.choice(self._addresses)
-        return None
-
-
 async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
     """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
     statuses: dict[str, dict[str, object]] = {}
@@ -143,7 +96,7 @@ class ProcessGroup(ProcessCluster):
         command may then have taken effect.
         """
         async with TcpRpcClient(token=find_token()) as rpc:
-            client = CommandClient(rpc, self.controllers, SystemRandom(), self._need_no_deaths)
+            client = CommandClient(rpc, self.controllers, SystemRandom(), self._need_no_deaths, gid=GID)
             with trio.move_on_after(deadline_s):
                 return await client.call(command)
         raise ClusterError(f"no reply to {command!r:.80} after {deadline_s:.0f} s")

@@ -1,8 +1,8 @@
 """A process that runs one peer with somebody's own state machine: `python -m shardkv.tools.machines.machine_peer
 MODULE:CLASS FILE ...`.
 
-Everything else is as in `shardkv serve`, which also has the same options. A client sends a command as a WRITE with
-the fields of an `Operation`. The reply is what the state machine returns.
+Everything else is as in `shardkv serve`, which also has the same options. `shardkv.tools.machines.client` is
+its client.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class HostedMachine(VersionedMachine):
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine = adapted(machine)
         self.tables = machine.tables
-        self.settles_late = machine.settles_late
+        self.settles_late = getattr(machine, "settles_late", False)  # a machine need not be a subclass
 
     def moves_shards(self, command: bytes) -> bool:
         """There are no shards."""

@@ -33,7 +33,7 @@ from shardkv.raftlog.types import LEVEL, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cuts import Hosts
-from shardkv.tools.sim.client import GroupClient, answer_commands
+from shardkv.tools.sim.client import CommandServer, GroupClient
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
@@ -290,7 +290,7 @@ class SimGroup:
             sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
         else:
-            host.serve(self._gid, self._guarded(partial(answer_commands, node), fatal))
+            host.serve(self._gid, self._guarded(CommandServer(node, machine, self.names.get).on_requests, fatal))
         host.resume_request = self._guarded(lambda again: again(), fatal)
         alive = SimPeer(host, node, machine, server, log, state, trio.CancelScope(), fatal)
         alive.tasks += [] if forming.disk_ids.formed else [forming.run]

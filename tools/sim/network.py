@@ -35,6 +35,7 @@ from shardkv.raftlog.net.base import (
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
+from shardkv.tools.cuts import CutLinks, across, between
 from shardkv.tools.simnet.virtual_time import VirtualClock
 
 
@@ -221,7 +222,7 @@ class SimNetwork:
         self.bytes_total = 0
         self.on_event: Callable[[str, float, str, str, bytes], None] = lambda *event: None
         """Called for each delivery: ("message" | "request" | "reply", time, source, target, its bytes)."""
-        self._blocked: set[tuple[str, str]] = set()
+        self._blocked = CutLinks()
         self._frames: dict[tuple[str, str], tuple[float, float, bool]] = {}
         # What several peers get, or answer, is encoded and decoded once: nobody can change a message.
         self.encoded = lru_cache(maxsize=64)(encode_message_bytes)
@@ -258,18 +259,17 @@ class SimNetwork:
         """Split the network: hosts reach only hosts in the same group, and hosts in no group reach nobody. Replaces
         earlier cuts."""
         side_of = {name: number for number, side in enumerate(sides) for name in side}
-        names = sorted(set(self.hosts) | set(side_of))
-        self._blocked = {(a, b) for a in names for b in names if a != b and side_of.get(a, -1) != side_of.get(b, -2)}
+        parts = [[name for name in side_of if side_of[name] == number] for number in range(len(sides))]
+        self._blocked.clear()
+        self._blocked.cut(across([*parts, *([name] for name in self.hosts if name not in side_of)]))
 
     def isolate(self, name: str, others: Iterable[str] | None = None) -> None:
         """Cut a host off from others, or from all. Earlier cuts stay."""
-        for other in self.hosts if others is None else others:
-            if other != name:
-                self._blocked |= {(name, other), (other, name)}
+        self._blocked.cut(between([name], self.hosts if others is None else others))
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts of one host."""
-        self._blocked = {cut for cut in self._blocked if name not in cut}
+        self._blocked.mend(self._blocked.of_host(name))
 
     def heal(self) -> None:
         """No cuts."""

@@ -7,11 +7,10 @@ import ipaddress
 import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from itertools import combinations
 from random import Random
 from typing import TYPE_CHECKING
 
-from shardkv.tools.cuts import Link, between, describe
+from shardkv.tools.cuts import CutLinks, Link, across, between, describe
 from shardkv.tools.simnet.seeds import Trace
 from shardkv.tools.simnet.virtual_time import VirtualClock
 
@@ -68,24 +67,21 @@ class Network:
         self._trace = trace
         self._note = note
         self._addresses: dict[str, Host] = {}
-        self._blocked: set[Link] = set()
+        self._blocked = CutLinks()
         self._busy_until: dict[Link, float] = {}
 
     # --- cuts ------------------------------------------------------------------------------------------------------
 
     def cut(self, links: Iterable[Link]) -> set[Link]:
         """Let nothing pass on these links, each from one host to another. Returns those that were open, for `mend`."""
-        new = {(self._known(source), self._known(target)) for source, target in links} - self._blocked
-        self._blocked |= new
+        new = self._blocked.cut((self._known(source), self._known(target)) for source, target in links)
         if new:
             self._note(f"cut: {describe(new)}")
         return new
 
     def mend(self, links: Iterable[Link]) -> None:
         """Open these links again."""
-        closed = self._blocked & set(links)
-        self._blocked -= closed
-        if closed:
+        if closed := self._blocked.mend(links):
             self._note(f"open again: {describe(closed)}")
 
     def block(self, source: str, target: str) -> None:
@@ -102,13 +98,12 @@ class Network:
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts between a host and others."""
-        self.mend([link for link in self._blocked if name in link])
+        self.mend(self._blocked.of_host(name))
 
     def partition(self, *sides: Iterable[str]) -> None:
         """Cut the links between hosts of different sides. A host that is on no side still reaches all. Earlier cuts end."""
-        parts = [list(side) for side in sides]
         self._blocked.clear()
-        self.cut(link for one, other in combinations(parts, 2) for link in between(one, other))
+        self.cut(across(sides))
 
     def heal(self) -> None:
         """Remove all cuts."""

@@ -1,0 +1,69 @@
+"""The one client of somebody's own state machine, with simulated peers and with real ones."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from shardkv import Maybe, Unavailable
+from shardkv.client.api import find_token
+from shardkv.protocol import COMMAND_BYTES_MAX, Code
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.testing import ProcessGroup, Simulation, start_group
+from shardkv.tools.machines.client import CommandClient
+from tests.tools.machines.test_machine_cluster import Bank
+
+
+async def use(client: CommandClient, pause_all) -> None:
+    assert await client.call(b"ann") == b"1"
+    assert await client.once(b"ann") == b"2"
+    client._next_peer += 1
+    with pytest.raises(Unavailable, match="does not lead"):
+        await client.once(b"ann")
+    assert await client.call(b"ann") == b"3"
+    pause_all()
+    with pytest.raises(Maybe):
+        await client.once(b"ann")
+
+
+def test_with_simulated_peers() -> None:
+    async def body(world) -> None:
+        group = start_group(world, Bank)
+        await use(group.client(), group.pause)
+
+    Simulation(1, 60)(body)
+
+
+@pytest.mark.process
+@pytest.mark.system
+async def test_with_real_peers(tmp_path: Path) -> None:
+    async with ProcessGroup(tmp_path, Bank) as group, TcpRpcClient(token=find_token()) as rpc:
+        client = CommandClient(rpc, group.controllers, Random(1))
+        with pytest.raises(Unavailable, match="at most"):
+            await client.once(bytes(COMMAND_BYTES_MAX + 1))
+        with trio.fail_after(60):
+            await use(client, lambda: [group.pause(name) for name in group.addresses()])
+
+
+@pytest.mark.parametrize(
+    ("reply", "error"),
+    [
+        ([Code.NO_SPACE], Unavailable),
+        ([Code.LATER], Unavailable),
+        ([Code.DENIED, "no"], Unavailable),
+        ([Code.NOT_LEADER, None, None], Unavailable),
+        ([Code.MAYBE, "the peer stops"], Maybe),
+        ([99], Maybe),
+        (None, Maybe),
+    ],
+)
+async def test_only_a_reply_that_says_so_means_no_effect(reply, error) -> None:
+    class Answers:
+        async def call(self, *args, **options):
+            return reply
+
+    with pytest.raises(error):
+        await CommandClient(Answers(), ["a"], Random(1)).once(b"")

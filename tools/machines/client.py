@@ -1,0 +1,119 @@
+"""The client of a group that runs somebody's own state machine, in a simulation or in real processes.
+
+It sends a command as a WRITE with the fields of an `Operation`. The reply is the bytes that the state machine returns, or
+an array that begins with a `Code` (`GroupServer.encode`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+import trio
+
+from shardkv.errors import Maybe, Unavailable
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.types import ZERO
+
+ANSWER_S = 1.0
+"""How long a client waits for the answer of one peer."""
+PAUSE_S = (0.01, 0.05)
+"""How long it waits between two tries."""
+
+
+class CommandClient:
+    """Sends commands to such a group. `addresses` are in the order of the peers' numbers. `on_retry` is called before a
+    command is sent again."""
+
+    _method = int(Method.WRITE)
+
+    def __init__(
+        self,
+        rpc: RpcClient,
+        addresses: Sequence[str],
+        rng: Random,
+        on_retry: Callable[[], None] = lambda: None,
+        *,
+        gid: int = 0,
+    ) -> None:
+        self.retries = 0
+        """How often `call` had to send a command again."""
+        self._rpc = rpc
+        self._addresses = addresses
+        self._gid = gid
+        self._rng = rng
+        self._on_retry = on_retry
+        self._id = rng.getrandbits(63) | 1
+        self._number = 0
+        self._next_peer = 0
+        self._one_at_a_time = trio.Lock()
+
+    async def call(self, command: bytes) -> bytes:
+        """Send a command again and again until there is a reply, and return that.
+
+        The command takes effect exactly once. If the state machine has no sessions (`StateMachine.scope` returns None), it
+        takes effect at least once. `call` waits for ever. To limit it, use `trio.move_on_after` or `trio.fail_after`; the
+        command may then have taken effect, or may still do so.
+        """
+        async with self._one_at_a_time:
+            self._number += 1
+            operation = Operation(self._id, self._number, self._number, 0, command)
+            while not isinstance(outcome := await self._outcome(operation), Applied):
+                self.retries += 1
+                self._on_retry()
+                await trio.sleep(self._rng.uniform(*PAUSE_S))
+            return outcome.reply
+
+    async def once(self, command: bytes) -> bytes:
+        """Send a command to one peer, once, and return the reply.
+
+        Raises `shardkv.Unavailable` if the command has had no effect and never will, for example because the peer does not
+        lead. Raises `shardkv.Maybe` if the outcome is unknown.
+        """
+        asked = self._addresses[self._next_peer % len(self._addresses)]
+        match await self._outcome(plain(command)):
+            case Applied(reply):
+                return reply
+            case NotLeader():
+                raise Unavailable(f"{asked} does not lead")
+            case NotTaken(why):
+                raise Unavailable(why)
+            case Unknown(why):
+                raise Maybe(why)
+
+    async def _outcome(self, operation: Operation) -> OperationOutcome:
+        """Ask one peer, and choose the one to ask next."""
+        peer = self._next_peer % len(self._addresses)
+        self._next_peer = peer + 1  # unless this one answers
+        try:
+            reply = await self._rpc.call(
+                self._addresses[peer], self._method, list(operation), gid=self._gid, timeout_s=ANSWER_S
+            )
+        except CallFailed as error:
+            return (Unknown if error.sent else NotTaken)(str(error))
+        outcome = self._decoded(reply)
+        if isinstance(outcome, NotLeader):
+            self._next_peer = peer + 1 if outcome.leader is None or outcome.leader == peer else outcome.leader
+        elif not isinstance(outcome, Unknown):
+            self._next_peer = peer
+        return outcome
+
+    def _decoded(self, reply: Any) -> OperationOutcome:
+        match reply:
+            case bytes():
+                return Applied(reply, ZERO)  # a reply does not say where the command is in the log
+            case [Code.NOT_LEADER, int() | None as leader, _]:
+                return NotLeader(leader)
+            case [Code.NO_SPACE]:
+                return NotTaken("no space")
+            case [Code.LATER]:
+                return NotTaken("busy")
+            case [Code.BAD_REQUEST | Code.TOO_LARGE | Code.DENIED, str(why)]:
+                return NotTaken(why)
+            case [Code.MAYBE, str(why)]:
+                return Unknown(why)
+            case _:
+                return Unknown(f"the peer answered {reply!r:.100}")
