@@ -26,6 +26,7 @@ LAYERS = {
         "legacy.names legacy.machine",
         "checker cluster watchers_and_holders",
         "serve inspect powercut proxy",
+        "process_cluster",
         "machines simnet demo migration rolling_upgrade",
         "sim",
         "chaos bench swarm stories pytest_plugin",

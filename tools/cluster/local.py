@@ -16,16 +16,14 @@ import shutil
 import signal
 import time
 from abc import ABCMeta
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import trio
 
-import shardkv
 from shardkv.places import LOCK_FILE, PEER_PREFIX, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
@@ -61,15 +59,12 @@ from shardkv.tools.cluster.settings import (
     need_manifest,
     new_cluster_id,
     read_manifest,
-    share_token,
     write_manifest,
 )
-from shardkv.tools.legacy.names import layout_fields, with_old_members
+from shardkv.tools.legacy.names import with_old_members
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.folder_source import FolderSource
-
-T = TypeVar("T")
 
 
 # --- what a new cluster consists of ----------------------------------------------------------------------------------
@@ -681,107 +676,3 @@ def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:
 
 def _not_usable(why: str, report: UpReport) -> str:
     return "; ".join([f"the cluster cannot be used: {why}", *report.troubles.values()])
-
-
-@LocalCluster.register  # it was one in the first release
-@with_old_members
-class ProcessCluster:
-    """A cluster of real processes on this machine. It runs inside a `with` or `async with` block, and all its processes end
-    with the block.
-
-    Peers are named `server-GROUP-PEER`, and group 0 are the controllers. `kill`, `stop`, `start`, `pause` and `resume` take
-    the name of a peer, and `leader` the number of a group. `up(cluster.layout)` starts all peers that are down. Most of these
-    are async: without `async`, use `cluster.run(cluster.kill, "server-1-0")`.
-    """
-
-    def __init__(self, folder: Path, **layout: Any) -> None:
-        """`layout` are fields of `Layout`: `ctrl_peers`, `groups`, `replicas` and others."""
-        share_token()
-        self._local = LocalCluster(folder)
-        self.folder = self._local.folder
-        """The cluster's directory, for `--dir`."""
-        self.layout = Layout(**layout_fields(layout))
-        """What the cluster was created with, for `up`."""
-
-    @property
-    def controllers(self) -> list[str]:
-        """The addresses of the controllers, which clients need to connect."""
-        return list(self.addresses(0).values())
-
-    def client(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
-        """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`."""
-        return shardkv.connect(self.controllers, **options)
-
-    def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run `await work(*args)` in a test without `async`."""
-        return trio.run(work, *args)
-
-    def addresses(self, gid: int | None = None) -> dict[str, str]:
-        """The addresses of the peers by name, of one group or of all."""
-        return self._local.addresses(gid)
-
-    async def up(self, layout: Layout, limit_s: float = USABLE_S) -> UpReport:
-        """Start the peers that are down, and wait until each group has a leader."""
-        return await self._local.up(layout, limit_s)
-
-    async def leader(self, gid: int, limit_s: float = 10.0) -> str:
-        """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""
-        return await self._local.leader(gid, limit_s)
-
-    async def kill(self, name: str) -> None:
-        """`kill -9` one peer."""
-        await self._local.kill(name)
-
-    async def stop(self, name: str) -> None:
-        """Let one peer hand over leadership and end."""
-        await self._local.stop(name)
-
-    async def start(self, name: str, limit_s: float = USABLE_S) -> None:
-        """Start one peer, and wait until it listens."""
-        await self._local.start(name, limit_s)
-
-    def pause(self, name: str) -> None:
-        """Stop the process of a peer for a while (SIGSTOP)."""
-        self._local.pause(name)
-
-    def resume(self, name: str) -> None:
-        """Continue the process of a peer (SIGCONT)."""
-        self._local.resume(name)
-
-    async def __aenter__(self) -> Self:
-        await self._begin()
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self._end_all()
-
-    def __enter__(self) -> Self:
-        if trio.lowlevel.in_trio_run():
-            raise RuntimeError("in an async test, write `async with`")
-        trio.run(self._begin)
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.end()
-
-    def end(self) -> None:
-        """End all processes with `kill -9`. Does nothing if there are none."""
-        trio.run(self._end_all)
-
-    async def _begin(self) -> None:
-        try:
-            await self.up(self.layout)
-        except BaseException:  # tidy: ends the processes, whatever went wrong, and raises it again
-            await self._end_all()
-            raise
-
-    async def _end_all(self) -> None:
-        with trio.CancelScope(shield=True):
-            await self._local.kill_all()
-        left = [name for name, process in self._local.processes.items() if process.is_running()]
-        if left:
-            raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
