@@ -53,6 +53,9 @@ from shardkv.raftlog.net.base import RpcClient
 REQUEST_BYTES = 16
 """The length of a request id."""
 
+WAS_CANCELLED = "was cancelled"
+"""In the reason why a change was refused. The reply has only the text, so these words are a part of the protocol."""
+
 
 # --- the calls -------------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ import trio
 
 from shardkv.client.router import Routing
 from shardkv.config import NOBODY, NSHARDS, ShardConfig
-from shardkv.ctrler.api import PastConfig
+from shardkv.ctrler.api import WAS_CANCELLED, PastConfig
 from shardkv.ctrler.config_store import (
     CLEANED,
     CURRENT,
@@ -133,11 +133,11 @@ def _outcome(change: Change, decided: ShardConfig) -> ChangeOutcome:
         return ChangeOutcome(num)
     stay = [(gid, had) for gid, had in zip(asked.shards, decided.shards, strict=True) if gid != had]
     if change.cancelled is Cancel.SILENCE:
-        return ChangeOutcome(num, f"change {num} was cancelled: a group did not accept its new shards")
+        return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: a group did not accept its new shards")
     if change.cancelled or any(gid != NOBODY for gid, _ in stay):
-        return ChangeOutcome(num, f"change {num} was cancelled")
+        return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}")
     keep = sorted({had for _, had in stay})
-    return ChangeOutcome(num, f"change {num} was cancelled: groups {keep} still hold keys")
+    return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: groups {keep} still hold keys")
 
 
 def _num_of(outcome: ChangeOutcome) -> int:

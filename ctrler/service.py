@@ -26,6 +26,7 @@ from shardkv.config import ShardConfig
 from shardkv.ctrler.api import (
     CHANGES,
     NEEDS,
+    WAS_CANCELLED,
     Control,
     RequestState,
     check_change,
@@ -357,7 +358,7 @@ class ControllerService:
 
     async def _refuse(self, waiting: QueuedChange) -> None:
         """Cancel a change that has not begun. The outcome is recorded, since the client may ask the next leader."""
-        why, reply = "it was cancelled before it began", error(Code.MAYBE, REPLACED)
+        why, reply = f"it {WAS_CANCELLED} before it began", error(Code.MAYBE, REPLACED)
         self._queue.remove(waiting)
         self._cancelled.append(waiting)
         try:

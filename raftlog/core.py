@@ -64,7 +64,7 @@ from shardkv.raftlog.state import (
     Save,
     SendMode,
 )
-from shardkv.raftlog.types import Entry, InitialState, LogId, Membership, Mode, PeerId, Proposal
+from shardkv.raftlog.types import Entry, InitialState, LogId, Membership, Mode, PeerId, Proposal, ReplacementRefused
 
 INFINITY = float("inf")
 
@@ -343,20 +343,20 @@ class RaftCore:
         leadership.begin_transfer(state, role, to, now)
         return True
 
-    def replace_member(self, peer: PeerId, incarnation: int, time_ms: int, now: float) -> LogId | str:
+    def replace_member(self, peer: PeerId, incarnation: int, time_ms: int, now: float) -> LogId | ReplacementRefused:
         """Append a membership with a new incarnation for a voter whose disk was lost. Returns the position, or why
         not. The change is safe when it is committed (see `shardkv.raftlog.membership`)."""
         state = self.state
         state.now = now
         self._check_quorum(now)
         if not isinstance(state.role, Leader):
-            return "this peer does not lead"
+            return ReplacementRefused("this peer does not lead")
         leadership.end_idle(state, state.role)
         if why := leadership.replacement_refusal(state, state.role, peer, incarnation, now):
-            return why
+            return ReplacementRefused(why)
         membership = leadership.with_incarnation(state.membership, peer, incarnation)
         (outcome,) = leadership.propose(state, state.role, [leadership.membership_proposal(membership, time_ms)], now)
-        return outcome if isinstance(outcome, LogId) else f"not taken: {outcome.name.lower()}"
+        return outcome if isinstance(outcome, LogId) else ReplacementRefused(f"not taken: {outcome.name.lower()}")
 
     def propose_level(self, level: int, time_ms: int, now: float) -> None:
         """Append the membership with a higher level (see `shardkv.raftlog.levels`). Does nothing if the log has that

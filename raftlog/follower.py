@@ -186,6 +186,7 @@ def finish_install(state: CoreState, at: LogId, membership: Membership) -> None:
     if state.log.term_at(at.index) not in (None, at.term):
         state.mark("snapshot over a conflicting suffix")
     kept = state.log.reset(at, membership)
+    state.snapshots_installed += 1
     state.mark("snapshot installed, suffix kept" if kept else "snapshot installed")
     if not kept:
         state.truncated = at.index + 1 if state.truncated is None else min(state.truncated, at.index + 1)

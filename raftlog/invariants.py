@@ -15,9 +15,8 @@ from typing import NamedTuple
 
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.messages import AppendReply, HeartbeatReply, RequestVote, SnapshotReply, VoteReply
-from shardkv.raftlog.rollback import WENT_BACK
 from shardkv.raftlog.state import Candidate, CoreState, Effects, Leader, Progress, SendMode, quorum_value
-from shardkv.raftlog.types import Entry, LogId, PeerId, Role
+from shardkv.raftlog.types import Entry, LogId, PeerId, RaftRole
 
 ALL_BYTES = 1 << 62
 
@@ -153,7 +152,7 @@ class Before(NamedTuple):
     now: float
     me: PeerId
     boot: int
-    role: Role
+    role: RaftRole
     term: int
     vote: PeerId | None
     commit: LogId
@@ -215,7 +214,7 @@ def check_step(before: Before, core: RaftCore) -> Before:
     if after.term == before.term:
         if before.vote not in (None, after.vote):
             raise _broken(core, f"the vote changed: {before.vote} -> {after.vote}")
-        if after.role is Role.LEADER and before.role not in (Role.CANDIDATE, Role.LEADER):
+        if after.role is RaftRole.LEADER and before.role not in (RaftRole.CANDIDATE, RaftRole.LEADER):
             raise _broken(core, f"it became the leader as a {before.role.name.lower()}")
     if (
         after.commit.index < before.commit.index
@@ -228,7 +227,7 @@ def check_step(before: Before, core: RaftCore) -> Before:
     if after.ticket != 0 and after.ticket < before.ticket:
         raise _broken(core, f"the number of the save went back: {before.ticket} -> {after.ticket}")
     _check_log_step(core, before, after)
-    if after.role is Role.LEADER and before.role is Role.LEADER and before.term == after.term:
+    if after.role is RaftRole.LEADER and before.role is RaftRole.LEADER and before.term == after.term:
         _check_led_on(core, before, after)
     return after
 
@@ -337,7 +336,7 @@ class GroupWitness:
         state = core.state
         if state.forked:
             raise _broken(core, state.forked)
-        if WENT_BACK in state.marks:
+        if state.times_gone_back:
             self._check_went_back(core)
         if isinstance(state.role, Leader) and self.leaders.get(state.term) != state.me:
             other = self.leaders.setdefault(state.term, state.me)
@@ -362,7 +361,7 @@ class GroupWitness:
 
     def _check_went_back(self, core: RaftCore) -> None:
         state = core.state
-        count = (state.boot, state.marks[WENT_BACK])
+        count = (state.boot, state.times_gone_back)
         if count != self._went_back.get(state.me) and state.me not in self.put_back:
             raise _broken(core, "it believes that it went back in time, but nobody has put it back")
         self._went_back[state.me] = count

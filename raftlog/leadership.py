@@ -30,7 +30,17 @@ from shardkv.raftlog.state import (
     SentAppend,
     quorum_value,
 )
-from shardkv.raftlog.types import MAX_ENTRY_BYTES, Entry, EntryKind, LogId, Member, Membership, PeerId, Proposal
+from shardkv.raftlog.types import (
+    MAX_ENTRY_BYTES,
+    NO_MAJORITY,
+    Entry,
+    EntryKind,
+    LogId,
+    Member,
+    Membership,
+    PeerId,
+    Proposal,
+)
 
 # --- the beginning of a term -----------------------------------------------------------------------------------------
 
@@ -594,7 +604,7 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
     if peer == state.me:
         return f"peer {peer} leads: it has not lost its disk"
     if len(membership.voters) - 1 < membership.quorum:
-        return f"a group of {len(membership.voters)} has no majority without peer {peer}: it cannot replace this peer safely"
+        return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
     if not may_change_membership(state, leader):

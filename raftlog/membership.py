@@ -66,7 +66,7 @@ from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
 from shardkv.raftlog.storage import EMPTY, CorruptLog, append_entries, bootstrap_entry, write_base, write_hard
-from shardkv.raftlog.types import ZERO, HardState, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.types import NO_MAJORITY, ZERO, HardState, LogId, Membership, Mode, PeerId, ReplacementRefused
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -227,14 +227,6 @@ class Formation:
 # --- a lost disk -----------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class ReplacementRefused:
-    """The group does not accept the replacement. `why` is one line. If `later`, another try may succeed."""
-
-    why: str
-    later: bool = True
-
-
 LOOK_AGAIN_S = 0.01
 """How often to look whether the change is committed."""
 
@@ -251,8 +243,8 @@ async def admit_replacement(node: Node, peer: PeerId, incarnation: int, limit_s:
             f"an incarnation is an integer from 1 to {MAX_INT - 1}, not {incarnation}", later=False
         )
     at = node.replace_member(peer, incarnation)
-    if isinstance(at, str):
-        return ReplacementRefused(at)
+    if isinstance(at, ReplacementRefused):
+        return at
     state = node.core.state
     with trio.move_on_after(limit_s):
         while isinstance(state.role, Leader) and state.term == at.term:
@@ -260,4 +252,4 @@ async def admit_replacement(node: Node, peer: PeerId, incarnation: int, limit_s:
                 return at
             await trio.sleep(LOOK_AGAIN_S)
         return ReplacementRefused("this peer no longer leads: ask the new leader")
-    return ReplacementRefused(f"no majority without peer {peer} has accepted it within {limit_s:g} s")
+    return ReplacementRefused(f"{NO_MAJORITY} {peer} has accepted it within {limit_s:g} s")

@@ -65,7 +65,18 @@ from shardkv.raftlog.storage import (
     write_journal,
     write_save,
 )
-from shardkv.raftlog.types import LEVEL, ZERO, LogId, Membership, Mode, PeerId, Proposal, Role
+from shardkv.raftlog.types import (
+    LEVEL,
+    ZERO,
+    LogId,
+    Membership,
+    Mode,
+    PeerId,
+    Proposal,
+    RaftRole,
+    ReplacementRefused,
+    Shortage,
+)
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -106,7 +117,7 @@ class TimedEvent:
 class NodeStatus:
     """A node at one moment. Positions are indexes unless they are LogIds."""
 
-    role: Role
+    role: RaftRole
     mode: Mode
     recover_to: LogId | None
     needs_snapshot: bool
@@ -358,7 +369,7 @@ class Node:
         self.core.set_no_space(alarm)
         self._ring()
 
-    def replace_member(self, peer: PeerId, incarnation: int) -> LogId | str:
+    def replace_member(self, peer: PeerId, incarnation: int) -> LogId | ReplacementRefused:
         """See `RaftCore.replace_member`; use `shardkv.raftlog.membership.admit_replacement`."""
         outcome = self.core.replace_member(peer, incarnation, self.time_ms(), self.clock())
         self._ring()
@@ -388,7 +399,7 @@ class Node:
         elif self.rsm.repeats.join(operation, done):
             return
         elif len(self._submitted) >= self.limits.queue_operations or self._submitted_bytes >= self.limits.queue_bytes:
-            done(NotTaken("busy"))
+            done(NotTaken(Shortage.BUSY))
         else:
             if len(self.rsm.waiters) >= REPEATS_FROM_ENTRIES and (operation.client or idempotent):
                 done = self.rsm.repeats.expect(operation, done)
@@ -450,7 +461,7 @@ class Node:
             stable=state.durability.stable,
             base=state.log.base,
             log_from=min(state.first_stored, state.log.base.index + 1),
-            snapshots=state.marks.get("snapshot installed", 0) + state.marks.get("snapshot installed, suffix kept", 0),
+            snapshots=state.snapshots_installed,
             membership=state.membership,
             log_bytes=state.log.bytes,
             pending_bytes=self.rsm.overlay.size_bytes,
@@ -589,7 +600,7 @@ class Node:
         submitted, self._submitted, self._submitted_bytes = self._submitted, [], 0
         for operation, done in submitted:
             if self.rsm.machine.grows(operation.command):
-                done(NotTaken("no space"))
+                done(NotTaken(Shortage.NO_SPACE))
             else:
                 self._submitted.append((operation, done))
                 self._submitted_bytes += submitted_size(operation)
@@ -607,8 +618,8 @@ class Node:
         outcomes = self.core.propose_many(proposals, self.clock())
         for batch, outcome in zip(batches, outcomes, strict=True):
             if isinstance(outcome, ProposalRefusal):
-                leader = self.leader()
-                refused = NotLeader(leader) if outcome is ProposalRefusal.NOT_LEADER else NotTaken(outcome.name.lower())
+                why = Shortage.BUSY if outcome is ProposalRefusal.BUSY else outcome.name.lower()
+                refused = NotLeader(self.leader()) if outcome is ProposalRefusal.NOT_LEADER else NotTaken(why)
                 for _, done in batch:
                     done(refused)
             else:

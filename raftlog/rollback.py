@@ -76,6 +76,7 @@ def go_back(state: CoreState) -> None:
     """There is proof: stop voting and counting."""
     if state.went_back:
         return
+    state.times_gone_back += 1
     state.mark(WENT_BACK)
     state.note(WENT_BACK)
     if state.membership.quorum < len(state.membership.voters) or not state.membership.voters:

@@ -21,7 +21,7 @@ from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.group_clock import VoterTime
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
-from shardkv.raftlog.types import ZERO, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, Role
+from shardkv.raftlog.types import ZERO, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, RaftRole
 
 INFINITY = float("inf")
 
@@ -479,7 +479,10 @@ class CoreState:
         self.truncated: int | None = None
         self.events: list[JournalEvent] = []
         self.marks: dict[str, int] = {}
-        """How often each rare case has happened. Simulations count them."""
+        """How often each rare case has happened. Simulations count them; nothing else may depend on their names."""
+        self.snapshots_installed = 0
+        self.times_gone_back = 0
+        """How often this peer has found, since it started, that its disk is an old copy."""
         restarted = initial.boot > 1 or hard.mode is Mode.RECOVERING
         self.quiet_until = now + config.election_max_s if restarted else now
         # A new group has no leader that could still be alive, so nobody has to wait `election_min_s` for it.
@@ -547,14 +550,14 @@ class CoreState:
         return self.electable and self.durability.in_flight is None
 
     @property
-    def role_name(self) -> Role:
+    def role_name(self) -> RaftRole:
         match self.role:
             case Leader():
-                return Role.LEADER
+                return RaftRole.LEADER
             case Candidate(pre=pre):
-                return Role.PRE_CANDIDATE if pre else Role.CANDIDATE
+                return RaftRole.PRE_CANDIDATE if pre else RaftRole.CANDIDATE
             case Follower():
-                return Role.FOLLOWER
+                return RaftRole.FOLLOWER
 
     @property
     def leader(self) -> PeerId | None:

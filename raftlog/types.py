@@ -8,7 +8,7 @@ them (section 5.4.1). Indexes count from 1; `LogId(0, 0)` is before the first en
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
 PeerId = int
@@ -199,7 +199,32 @@ class InitialState:
     """What was damaged and how it was repaired, one line each."""
 
 
-class Role(IntEnum):
+class Shortage(StrEnum):
+    """The reasons in `NotTaken.why` that decide a client's reply. Programs compare them with these strings."""
+
+    BUSY = "busy"
+    """Too many operations wait."""
+    NO_SPACE = "no space"
+    """The disks are nearly full, and the operation needs more space."""
+
+    def __repr__(self) -> str:
+        return repr(self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplacementRefused:
+    """The group does not accept the replacement. `why` is one line. If `later`, another try may succeed."""
+
+    why: str
+    later: bool = True
+
+
+NO_MAJORITY = "no majority without peer"
+"""In a refusal: the other peers are too few, so it is useless to ask again. The reply to PEER_REPLACE has only the text,
+so these words are a part of the protocol."""
+
+
+class RaftRole(IntEnum):
     """The role of a peer in its term (section 5.1). A pre-candidate asks whether it could win, before it starts a
     term."""
 

@@ -109,7 +109,7 @@ class TooLarge(CodecError):
     """A key, a value or a chunk is over its limit. The text says by how much. The reply to it is TOO_LARGE."""
 
 
-class SeveralShards(CodecError):
+class KeysInSeveralShards(CodecError):
     """The keys of a transaction are in several shards. The reply to it is SEVERAL_SHARDS."""
 
 
@@ -783,5 +783,5 @@ def error(code: Code, *fields: Any) -> list[Any]:
 
 def bad_request(problem: BaseException) -> list[Any]:
     """The reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the reason."""
-    codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, SeveralShards: Code.SEVERAL_SHARDS}
+    codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, KeysInSeveralShards: Code.SEVERAL_SHARDS}
     return error(codes.get(type(problem), Code.BAD_REQUEST), str(problem)[:MAX_REASON_CHARS])

@@ -36,10 +36,10 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     KeyCommand,
+    KeysInSeveralShards,
     Method,
     Put,
     Revoke,
-    SeveralShards,
     Tag,
     Transact,
     bad_request,
@@ -501,7 +501,9 @@ class VersionedMachine:
                 if isinstance(command, Transact):
                     shard, *others = {shard_of(key, self.shard_count(txn)) for key in command.keys}
                     if others:
-                        raise SeveralShards("the keys of a transaction must be in one shard: give them the same {tag}")
+                        raise KeysInSeveralShards(
+                            "the keys of a transaction must be in one shard: give them the same {tag}"
+                        )
                 elif isinstance(command, KeyCommand):
                     shard = shard_of(command.key, self.shard_count(txn))
             except CodecError as problem:

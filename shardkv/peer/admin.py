@@ -15,10 +15,9 @@ from shardkv.peer.disk_views import DiskViews
 from shardkv.protocol import Code, Method, bad_request, checked_level, error
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.levels import Level, NotRaised
-from shardkv.raftlog.membership import ReplacementRefused, admit_replacement
+from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.net.base import Request, RpcClient
-from shardkv.raftlog.rollback import WENT_BACK
-from shardkv.raftlog.types import LEVEL, Mode
+from shardkv.raftlog.types import LEVEL, Mode, ReplacementRefused
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
 from shardkv.version import VERSION
 
@@ -222,7 +221,7 @@ class Admin:
             "agreed": list(host.node.comparison.agreed),
             "recover_to": None if status.recover_to is None else list(status.recover_to),
             "needs_snapshot": status.needs_snapshot,
-            "repaired": [*host.repaired, *([WAS_OLD] if WENT_BACK in host.node.core.state.marks else [])],
+            "repaired": [*host.repaired, *([WAS_OLD] if host.node.core.state.times_gone_back else [])],
             "scrub": {
                 "records": host.scrub.records,
                 "rounds": host.scrub.rounds,

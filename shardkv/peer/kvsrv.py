@@ -39,7 +39,7 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.storage import mark_level, read_clock, write_clock
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId, PeerId
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId, PeerId, Shortage
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -201,9 +201,9 @@ class KvServer:
         if self._closed:
             done(NotTaken("the server is stopping"))
         elif len(self._queue) >= QUEUE_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
-            done(NotTaken("busy"))
+            done(NotTaken(Shortage.BUSY))
         elif self.no_space and self.machine.grows(operation.command):
-            done(NotTaken("no space"))
+            done(NotTaken(Shortage.NO_SPACE))
         else:
             self._queue.append((operation, done))
             self._queue_bytes += len(operation.command)

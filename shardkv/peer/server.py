@@ -40,6 +40,7 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.types import Shortage
 from shardkv.store.failpoints import failpoint
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
@@ -242,9 +243,9 @@ class GroupServer:
                 return self.machine.for_client(reply)
             case NotLeader(leader):
                 return self.not_leader(leader)
-            case NotTaken(why="no space"):
+            case NotTaken(why=Shortage.NO_SPACE):
                 return error(Code.NO_SPACE)
-            case NotTaken(why="busy"):
+            case NotTaken(why=Shortage.BUSY):
                 return error(Code.LATER)
             case NotTaken():
                 return self.not_leader(None)  # it certainly had no effect, so the client may try again

@@ -425,7 +425,7 @@ def answers(actions: Sequence[Action], results: Sequence[Any]) -> list[Any]:
     return [action.answer([next(left) for _ in action.steps]) for action in actions]
 
 
-class TooLarge(RedisError):
+class ReplyTooLarge(RedisError):
     """The values of some reads have more than `REPLY_BYTES`."""
 
 
@@ -463,7 +463,7 @@ class Job:
         """How many bytes of values it keeps."""
 
     async def replies(self) -> list[Any]:
-        """Do them, and return their replies. Raises `TooLarge`."""
+        """Do them, and return their replies. Raises `ReplyTooLarge`."""
         match self._actions[0].read:
             case Method.GET:
                 await self._get_all()
@@ -511,7 +511,7 @@ class Job:
                     self._fail([owner], refused)
             await call_each(map(tuple, groups.values()), self._get_in_group)
             if self._size > REPLY_BYTES:
-                raise TooLarge(f"ERR the values have more than {REPLY_BYTES >> 20} MiB: read fewer keys at a time")
+                raise ReplyTooLarge(f"ERR the values have more than {REPLY_BYTES >> 20} MiB: read fewer keys at a time")
 
     async def _get_in_group(self, numbers: Sequence[int]) -> None:
         while numbers and self._size <= REPLY_BYTES:

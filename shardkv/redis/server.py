@@ -54,7 +54,7 @@ from shardkv.redis.commands import (
     Job,
     KeyCalls,
     RedisError,
-    TooLarge,
+    ReplyTooLarge,
     answers,
     error_of,
     integer,
@@ -470,7 +470,7 @@ class RedisServer:
             replies = [error_of(error)] * len(actions)
         except RedisError as error:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
-            if isinstance(error, TooLarge) and len(actions) > 1:
+            if isinstance(error, ReplyTooLarge) and len(actions) > 1:
                 connection.one_by_one, replies = list(actions), []
         if large:
             connection.finish(replies)

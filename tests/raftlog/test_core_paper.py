@@ -20,7 +20,7 @@ from shardkv.raftlog.messages import (
 )
 from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import bootstrap_entry
-from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership, Mode, Proposal, Role
+from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership, Mode, Proposal, RaftRole
 from tests.raftlog.script_runner import Script
 
 THREE = Membership(tuple(Member(i, 1) for i in range(3)))
@@ -59,7 +59,7 @@ def send(played: Script, to: int, sender: int, message: object) -> list[object]:
 def test_5_1_a_greater_term_makes_a_follower_of_a_leader() -> None:
     played = elected()
     send(played, 0, 1, AppendReply(5, None))
-    assert state(played, 0).term == 5 and state(played, 0).role_name is Role.FOLLOWER
+    assert state(played, 0).term == 5 and state(played, 0).role_name is RaftRole.FOLLOWER
 
 
 def test_5_1_a_request_of_an_older_term_is_refused_and_told_the_newer_one() -> None:
@@ -86,7 +86,7 @@ def test_5_1_the_term_survives_a_restart() -> None:
 
 def test_5_2_a_candidate_enters_a_new_term_votes_for_itself_and_asks_all() -> None:
     played = script("cluster 3\ntimeout 0\ndeliver 0->1\ndeliver 1->0")
-    assert state(played, 0).role_name is Role.CANDIDATE
+    assert state(played, 0).role_name is RaftRole.CANDIDATE
     assert state(played, 0).term == 2 and state(played, 0).vote == 0
     asked = {to for (_, to), wires in played.wires.items() for e in wires if e.message == RequestVote(2, LogId(1, 1))}
     assert asked == {1, 2}
@@ -111,15 +111,15 @@ def test_5_2_the_vote_survives_a_restart() -> None:
 def test_5_2_a_majority_makes_a_leader_and_less_does_not() -> None:
     played = script("cluster 5\ntimeout 0\ndeliver 0->1\ndeliver 0->2\ndeliver 1->0\ndeliver 2->0")
     played.run("deliver 0->1\ndeliver 1->0")
-    assert state(played, 0).role_name is Role.CANDIDATE
+    assert state(played, 0).role_name is RaftRole.CANDIDATE
     played.run("deliver 0->2\ndeliver 2->0")
-    assert state(played, 0).role_name is Role.LEADER
+    assert state(played, 0).role_name is RaftRole.LEADER
 
 
 def test_5_2_a_candidate_that_hears_the_leader_of_its_term_follows_it() -> None:
     played = script("cluster 3\ntimeout 0\ndeliver 0->1\ndeliver 1->0")
     send(played, 0, 2, Heartbeat(2, 0))
-    assert state(played, 0).role_name is Role.FOLLOWER and state(played, 0).leader == 2
+    assert state(played, 0).role_name is RaftRole.FOLLOWER and state(played, 0).leader == 2
 
 
 def test_5_2_granting_a_vote_resets_the_election_timer() -> None:
@@ -224,7 +224,7 @@ def test_5_4_2_entries_of_older_terms_are_not_committed_by_counting() -> None:
     """Figure 8: a new leader that finds an old entry on a majority must not call it committed before one of its own."""
     played = script("cluster 3 log 1 1\ntimeout 0\ndeliver 0->1\ndeliver 1->0\ndeliver 0->1\ndeliver 1->0")
     leader = played.core(0)
-    assert state(played, 0).role_name is Role.LEADER
+    assert state(played, 0).role_name is RaftRole.LEADER
     leader.step(Envelope(1, 0, AppendReply(2, 3)), played.now)
     assert state(played, 0).commit == 1
     leader.step(Envelope(1, 0, AppendReply(2, 4)), played.now)

@@ -7,7 +7,7 @@ import pytest
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, TransferNow
-from shardkv.raftlog.types import Proposal, Role
+from shardkv.raftlog.types import Proposal, RaftRole
 from tests.raftlog.script_runner import Script
 
 STALL_S = RaftConfig().storage_stall_s
@@ -43,16 +43,16 @@ def test_a_leader_whose_save_does_not_return_hands_over_stays_silent_and_is_give
     played, core = leading_with_a_save_in_flight(saved_by=1)
     began = played.now
     run_until(played, core, began + SLOW_S - 0.01)
-    assert core.state.role_name is Role.LEADER
+    assert core.state.role_name is RaftRole.LEADER
     run_until(played, core, began + SLOW_S, contact=False)
     assert [e for e in core.take_effects().send if isinstance(e.message, TransferNow)] == [
         Envelope(0, 1, TransferNow(2))
     ]
-    assert core.state.role_name is Role.FOLLOWER and not core.state.stalled
+    assert core.state.role_name is RaftRole.FOLLOWER and not core.state.stalled
     run_until(played, core, began + STALL_S - 0.01, contact=False)
     assert not core.state.stalled
     run_until(played, core, began + 10 * STALL_S, contact=False)
-    assert core.state.stalled and core.state.role_name is Role.FOLLOWER
+    assert core.state.stalled and core.state.role_name is RaftRole.FOLLOWER
     assert not core.take_effects().send, "it neither leads nor campaigns"
 
 
@@ -87,7 +87,7 @@ def test_a_leader_whose_disk_is_no_slower_than_the_others_leads_on_and_is_not_wo
         assert not any(isinstance(e.message, TransferNow) for e in sent)
         for peer in range(1, voters):
             core.step(Envelope(peer, 0, HeartbeatReply(2, 2)), played.now)
-    assert core.state.role_name is Role.LEADER and wakes < 50
+    assert core.state.role_name is RaftRole.LEADER and wakes < 50
 
 
 def test_a_pause_of_the_process_is_no_hung_disk() -> None:

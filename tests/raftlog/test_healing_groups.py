@@ -13,10 +13,10 @@ from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.membership import ReplacementRefused, admit_replacement
+from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.state import Progress
 from shardkv.raftlog.storage import HARD_COPY, index_key
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import Mode, ReplacementRefused
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.sim.group import SimGroup, server_name

@@ -27,7 +27,7 @@ from shardkv.errors import Refused
 from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import NO_MAJORITY, LogId
 from shardkv.store.directory import has_owner, sync_directory
 from shardkv.tools.cluster.local import ASK_AGAIN_S, ClusterError, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.peer_calls import admit_replacement, leader_among, network
@@ -118,7 +118,7 @@ async def _agreed(
                 return settings, LogId(*at)
             except Refused as refused:
                 why = str(refused)
-                if "no majority without" in why:
+                if NO_MAJORITY in why:
                     break
             except CallFailed as failed:
                 why = str(failed)

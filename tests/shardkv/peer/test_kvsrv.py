@@ -6,8 +6,11 @@ import trio
 
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.kvsrv import QUEUE_BYTES_MAX, QUEUE_MAX, KvServer
-from shardkv.protocol import MAX_VALUE_BYTES, Put, SetStep, Transact, encode_command
+from shardkv.peer.server import GroupServer
+from shardkv.protocol import MAX_VALUE_BYTES, Code, Put, SetStep, Transact, encode_command
+from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
+from shardkv.raftlog.types import Shortage
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.world import SimWorld, simulate
@@ -93,5 +96,19 @@ def test_a_correction_before_a_crash_is_no_downtime() -> None:
         await trio.sleep(10)
         again = KvServer(server.machine, writer, lambda: world._wall_ms(""))
         assert 12_000 <= again.time_ms() - began_ms <= 12_200
+
+    simulate(body)
+
+
+def test_the_reason_why_an_operation_is_not_taken_decides_the_reply_and_is_still_a_string() -> None:
+    async def body(world: SimWorld) -> None:
+        store, writer = served(world)
+        server = GroupServer(store, KvMachine(), lambda peer: None)
+        for why, text, code in ((Shortage.BUSY, "busy", Code.LATER), (Shortage.NO_SPACE, "no space", Code.NO_SPACE)):
+            assert server.encode(NotTaken(why)) == server.encode(NotTaken(text)) == [code]
+            assert NotTaken(why) == NotTaken(text) and repr(NotTaken(why)) == repr(NotTaken(text))
+            assert dumps(why) == dumps(text) and f"{why}" == text
+        assert server.encode(NotTaken("another reason")) == [Code.NOT_LEADER, None, None]
+        await writer.drain()
 
     simulate(body)

@@ -15,7 +15,7 @@ from shardkv.protocol import Code, Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.sessions import Sessions
-from shardkv.raftlog.types import LogId, Role
+from shardkv.raftlog.types import LogId, RaftRole
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
@@ -142,7 +142,7 @@ def test_in_a_turn_at_once_no_time_passes() -> None:
         peer.host.pause()
         await trio.sleep(3 * group._config.election_max_s)
         node.at_once(node.deliver)([])
-        assert node.core.state.role_name is Role.FOLLOWER and node.leader() == leader
+        assert node.core.state.role_name is RaftRole.FOLLOWER and node.leader() == leader
         assert node.clock() >= node.core.deadline(), "its own turn is due, and takes what came first"
         peer.host.resume()
         await trio.sleep(0.5)
