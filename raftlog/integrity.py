@@ -106,10 +106,19 @@ class _Node(Protocol):
     def store_time(self, slack: Slack) -> None: ...
 
 
+def _end(node: _Node, damage: CorruptRecord) -> None:
+    """End a peer whose state is wrong. After a `CorruptRecord` it starts again by itself, with an empty state. A peer that
+    has seen a fork must not: it would forget what it has committed, and may be the last one with some acknowledged
+    writes."""
+    if forked := node.core.state.forked:
+        node.fatal(StoreError(f"writes may be lost: {forked}, and {damage}. Copy its directory before it starts again"))
+    else:
+        node.fatal(damage)
+
+
 class NodeComparison(Comparison):
     """The comparison of a node. If its state has diverged, the node ends with `StateDiffers`, unless `heal` is off.
-    A peer that has seen a fork ends with another error, which keeps its state: it may be the last one with some
-    acknowledged writes."""
+    A peer that has seen a fork ends even then: it could lead, and serve a state that the majority lacks."""
 
     def __init__(self, node: _Node) -> None:
         super().__init__(node.core.state.me)
@@ -126,12 +135,8 @@ class NodeComparison(Comparison):
     def compare(self, peer: PeerId, at: LogId, state_hash: bytes) -> None:
         """Compare a hash with the others."""
         self.hear(peer, at, state_hash, self._node.core.state.membership)
-        if self.heal and self.me in self.diverged:
-            differs, forked = StateDiffers(self.diverged[self.me]), self._node.core.state.forked
-            advice = "Copy its directory before it starts again"
-            self._node.fatal(
-                StoreError(f"writes may be lost: {forked}, and {differs}. {advice}") if forked else differs
-            )
+        if self.me in self.diverged and (self.heal or self._node.core.state.forked):
+            _end(self._node, StateDiffers(self.diverged[self.me]))
 
 
 # --- the scrub -------------------------------------------------------------------------------------------------------
@@ -198,7 +203,7 @@ class Scrub:
             self._state.passes = passes
         for error in self._state.step(self.pace.step_records, self.pace.step_bytes):
             self.found += 1
-            self._node.fatal(error)
+            _end(self._node, error)
 
     async def run(self) -> None:
         """Scrub until the peer ends."""

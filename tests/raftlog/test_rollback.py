@@ -11,6 +11,7 @@ import trio
 from shardkv.client.api import Client
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.admin import WRITES_LOST, health
+from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.rollback import FORKED, WENT_BACK
@@ -181,7 +182,8 @@ def test_an_old_log_beside_the_present_state_is_refused() -> None:
     run(body, limits=SMALL)
 
 
-def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapshot() -> None:
+@pytest.mark.parametrize("wrong", ["the hash", "the hash of a state that was made anew", "a record"])
+def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapshot(wrong: str) -> None:
     async def body(scene: Scene) -> None:
         assert scene.world._watch is not None
         scene.world._watch.invariants = False
@@ -206,8 +208,13 @@ def test_the_last_peer_with_a_lost_write_says_so_on_its_disk_and_takes_no_snapsh
         assert node.core.state.log.last == kept
         errors = []
         node.fatal = errors.append
-        for peer in group.peers:
-            node.comparison.compare(peer, kept, b"ours" if peer == scene.leader else b"theirs")
+        if wrong == "a record":
+            disk(scene.world, scene.leader, "state").corrupt("meta", b"applied")
+            Scrub(node, None).whole_round()
+        else:
+            node.comparison.heal = wrong == "the hash"
+            for peer in group.peers:
+                node.comparison.compare(peer, kept, b"ours" if peer == scene.leader else b"theirs")
         assert [type(error) for error in errors] == [StoreError]  # a `CorruptRecord` would erase state/
         assert str(errors[0]).startswith(WRITES_LOST)
 
