@@ -16,7 +16,7 @@ import heapq
 import os
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial, wraps
@@ -87,6 +87,9 @@ RELEASE_S = 1.0
 
 _DEFAULT: Any = object()
 _NONE: Any = object()
+_NO_DEADLINE = nullcontext()
+"""Any number of writes may wait without a deadline. Each object that one of them keeps, such as a cancel scope or a
+closure, is work for the garbage collector, again and again."""
 K = TypeVar("K", bound=str | bytes)
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -209,13 +212,13 @@ class Client:
         """
         command = Put(key_bytes(key), value_bytes(value), version_number(version))
         if ttl is None and lock is None:
-            return int(await self._run(lambda: self._write(command, deadline_s)))
+            return int(await self._run(partial(self._write, command, deadline_s)))
         raw, checks = command.key, [] if command.version is None else [Check(command.key, command.version)]
         if lock is not None:
             checks.append(lock.held)
         step = SetStep(raw, command.value, ttl_ms(ttl))
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
-        held, *found = await self._run(lambda: self._write(checked, deadline_s))
+        held, *found = await self._run(partial(self._write, checked, deadline_s))
         if held:
             return int(found[0])
         if lock is not None:
@@ -230,7 +233,7 @@ class Client:
         """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
         again, it gets a greater version. Raises the same errors as `put`."""
         command = Delete(key_bytes(key), version_number(version))
-        return int(await self._run(lambda: self._write(command, deadline_s)))
+        return int(await self._run(partial(self._write, command, deadline_s)))
 
     async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _DEFAULT) -> int:
         """Add to a number, and return the new one. It is stored as decimal text. A missing key counts as 0. Raises
@@ -284,7 +287,7 @@ class Client:
         command = Transact(tuple(when), steps, tuple(otherwise))
         if not (command.checks or command.steps or command.otherwise):
             return txn.TxnResult(True, [])
-        held, *found = await self._run(lambda: self._write(command, deadline_s))
+        held, *found = await self._run(partial(self._write, command, deadline_s))
         done = command.steps if held else command.otherwise
         return txn.TxnResult(held, [_step_result(step, result) for step, result in zip(done, found, strict=True)])
 
@@ -319,7 +322,7 @@ class Client:
             return await write_compared(command, self._get, self._write, limit)
         write, answered = None, False
         try:
-            with trio.move_on_after(float("inf") if limit is None else limit):
+            with _NO_DEADLINE if limit is None else trio.move_on_after(limit):
                 shard = await finder.start()
                 session = None if self._session is None else self._session.of(shard)
                 if session is not None:

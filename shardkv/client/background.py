@@ -9,15 +9,18 @@ from __future__ import annotations
 import atexit
 import os
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Future, InvalidStateError
+from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from threading import RLock, Thread
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
 from shardkv.errors import Maybe, leaves
 from shardkv.raftlog.net.base import report
+
+if TYPE_CHECKING:
+    import asyncio
 
 T = TypeVar("T")
 
@@ -127,8 +130,7 @@ class Background:
     def close(self) -> None:
         """Close the network. Calls that are still running raise `Maybe`. It may be called again."""
         if self._process == os.getpid():
-            with suppress(trio.RunFinishedError):  # the process is exiting, so the network is closed
-                self._token.run_sync_soon(self._nursery.cancel_scope.cancel)
+            self._cancel(self._nursery.cancel_scope)
             self._closed.result()
 
     async def awaited(self, work: Callable[[], Awaitable[T]], /) -> T:
@@ -136,48 +138,82 @@ class Background:
         does not wait for its end."""
         import asyncio  # slow to load, and not needed in threads
 
-        return await asyncio.wrap_future(self._start(work))
+        self._check_process()
+        # Not `wrap_future`: it keeps 20 more objects for each waiting call, and the garbage collector visits them all.
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        scope = self._start(work, future)
+        try:
+            return await future
+        except asyncio.CancelledError:
+            self._cancel(scope)
+            raise
 
     async def blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
         """The `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the work."""
-        future = self._start(work)
+        self._check_process()
+        future: Future[T] = Future()
+        scope = self._start(work, future)
         try:
             return future.result()
         finally:
-            future.cancel()
+            if not future.done():
+                self._cancel(scope)
 
-    def _start(self, work: Callable[[], Awaitable[T]]) -> Future[T]:
-        """Run `work` in the loop. To cancel the returned future cancels the work."""
+    def _check_process(self) -> None:
         if self._process != os.getpid():
             raise RuntimeError("this client was opened in the parent process, before a fork: connect again")
-        future: Future[T] = Future()
-        with _exiting():
-            self._token.run_sync_soon(self._begin, work, future)
-        return future
 
-    def _begin(self, work: Callable[[], Awaitable[T]], future: Future[T]) -> None:
+    def _start(self, work: Callable[[], Awaitable[T]], future: Future[T] | asyncio.Future[T]) -> trio.CancelScope:
+        """Run `work` in the loop, within the returned scope. `future` gets its outcome."""
+        scope = trio.CancelScope()
+        with _exiting():
+            self._token.run_sync_soon(self._begin, work, future, scope)
+        return scope
+
+    def _cancel(self, scope: trio.CancelScope) -> None:
+        with suppress(trio.RunFinishedError):  # the process is exiting, so all work has ended
+            self._token.run_sync_soon(scope.cancel)
+
+    def _begin(
+        self, work: Callable[[], Awaitable[T]], future: Future[T] | asyncio.Future[T], scope: trio.CancelScope
+    ) -> None:
         if self._closing:
             closed = RuntimeError("this client is closed")
             closed.__cause__ = self._failure
-            with suppress(InvalidStateError):  # the caller has cancelled it
-                future.set_exception(closed)
+            _hand_over(future, None, closed)
         else:
-            self._nursery.start_soon(self._serve, work, future)
+            self._nursery.start_soon(_serve, work, future, scope, name="a call")
 
-    async def _serve(self, work: Callable[[], Awaitable[T]], future: Future[T]) -> None:
-        with trio.CancelScope() as scope, suppress(InvalidStateError):  # the caller may cancel it at any moment
 
-            def ended(future: Future[T]) -> None:
-                if future.cancelled():
-                    self._token.run_sync_soon(scope.cancel)
+async def _serve(
+    work: Callable[[], Awaitable[T]], future: Future[T] | asyncio.Future[T], scope: trio.CancelScope
+) -> None:
+    with scope:
+        try:
+            result = await work()
+        except BaseException as error:  # tidy: the caller gets it
+            if _is_cancellation(error):
+                # A caller that has cancelled the work itself waits no more.
+                _hand_over(future, None, Maybe("the client was closed during the call"))
+                raise
+            _hand_over(future, None, error)
+        else:
+            _hand_over(future, result, None)
 
-            future.add_done_callback(ended)
-            try:
-                future.set_result(await work())
-            except BaseException as error:  # tidy: the caller gets it
-                if _is_cancellation(error):
-                    raise
-                future.set_exception(error)
-            finally:
-                if not future.done():  # cancelled, and not by the caller
-                    future.set_exception(Maybe("the client was closed during the call"))
+
+def _hand_over(future: Future[T] | asyncio.Future[T], result: Any, error: BaseException | None) -> None:
+    """Give the outcome of a call to the caller's thread."""
+    if isinstance(future, Future):
+        _settle(future, result, error)
+    else:
+        with suppress(RuntimeError):  # the caller's loop is closed
+            future.get_loop().call_soon_threadsafe(_settle, future, result, error)
+
+
+def _settle(future: Future[T] | asyncio.Future[T], result: Any, error: BaseException | None) -> None:
+    if future.cancelled():
+        return
+    if error is None:
+        future.set_result(result)
+    else:
+        future.set_exception(error)

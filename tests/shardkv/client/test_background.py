@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gc
 import resource
 import signal
 import subprocess
@@ -169,6 +170,48 @@ def test_what_asyncio_cancels_ends_on_trio_too(cluster: Cluster) -> None:
         assert await kv.put("k", b"w", deadline_s=LIMIT_S) == 2
 
     on_asyncio(cluster, body)
+
+
+def test_a_write_that_waits_keeps_few_objects(cluster: Cluster) -> None:
+    """With 50,000 writes at once, the garbage collector's visits to them are most of the extra processor time."""
+    count = 1000
+
+    def objects() -> int:
+        gc.collect()
+        return len(gc.get_objects())
+
+    async def start(kv: shardkv.Client, count: int) -> list[asyncio.Task[int]]:
+        writes = [asyncio.create_task(kv.put("k", b"v", deadline_s=None)) for _ in range(count)]
+        await asyncio.sleep(0)
+        await kv._run(trio.lowlevel.checkpoint)  # it begins after them, and ends when they all wait
+        return writes
+
+    async def body(kv: shardkv.Client) -> None:
+        await kv.put("k", b"v")
+        cluster.holding = True
+        writes = await start(kv, WINDOW)
+        for _ in writes:
+            await asyncio.to_thread(cluster.held.get, timeout=LIMIT_S)
+        before = objects()
+        writes += await start(kv, count)
+        kept = objects() - before
+        assert len(kv._session.of(0)._line) == count
+        for write in writes:
+            write.cancel()
+        await asyncio.wait(writes)
+        assert kept / count < 45
+
+    on_asyncio(cluster, body)
+
+
+def test_a_call_that_outlives_its_asyncio_loop_harms_no_client(cluster: Cluster) -> None:
+    with shardkv.connect_sync(cluster.address) as kv:
+        kv.put("k", b"v")
+        gone = asyncio.new_event_loop()
+        future = gone.create_future()
+        gone.close()
+        kv._background._start(trio.lowlevel.checkpoint, future)
+        assert kv.put("k", b"w") == 2 and kv.put("k", b"x") == 3
 
 
 def test_a_cancelled_step_of_a_scan_loses_no_row(cluster: Cluster) -> None:
