@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -214,10 +215,13 @@ async def test_a_cancelled_block_leaves_the_folder_free(tmp_path: Path) -> None:
         assert await kv.get("k") == (b"1", 1)
 
 
-async def test_a_key_that_expired_while_the_folder_was_closed_is_missing_at_once(tmp_path: Path) -> None:
+async def test_a_key_that_expired_while_the_folder_was_closed_is_missing_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with shardkv.open(tmp_path) as kv:
-        await kv.put("session", b"ann", ttl=0.3)
-    await trio.sleep(0.4)
+        await kv.put("session", b"ann", ttl=3600)
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3601 * 10**9)
     async with FolderServer(tmp_path) as server:
         assert server.look(b"session") is False  # a reader in another thread must wait for the expiry, too
         assert await server.call("", Method.GET, [b"session"]) == [Code.NO_KEY]

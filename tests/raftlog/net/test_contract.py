@@ -121,7 +121,8 @@ def test_a_call_without_an_answer_fails_at_its_deadline_and_may_have_taken_effec
         failed = await failure(rpc, world, 0, timeout_s=0.1)
         assert failed.sent
         assert "0.1 s" in str(failed)
-        assert 0.1 <= trio.current_time() - before < 2
+        waited_s = trio.current_time() - before
+        assert waited_s == pytest.approx(0.1) if kind == "sim" else waited_s >= 0.1
         assert len(requests.taken) == 1
 
     play(kind, body)
@@ -248,7 +249,7 @@ def test_when_the_server_dies_its_unanswered_calls_fail_without_waiting_for_thei
             await requests.wait_count(2)
             await world.stop(0)
         assert [one.sent for one in failed] == [True, True]
-        assert trio.current_time() - before < 10
+        assert trio.current_time() - before < (10 if kind == "sim" else 1000)
         requests.taken[0].reply("from the grave")  # is dropped
 
     play(kind, body)

@@ -27,7 +27,7 @@ from shardkv.tools.cluster.processes import child_environment, is_locked
 
 
 def tiny(*points: Point) -> Plan:
-    return Plan(points, rounds=1, warm_up_s=0.1, measure_s=0.3)
+    return Plan(points, rounds=1, warm_up_s=0.1, measure_s=2.0)
 
 
 def check(report: Report) -> None:

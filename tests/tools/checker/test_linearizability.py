@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from dataclasses import replace
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 from shardkv.tools.checker.history import FOREVER, Op
 from shardkv.tools.checker.linearizability import MISSING, State, effect, judge, step
 from shardkv.tools.checker.search import IMPOSSIBLE
+from tests.tools.checker.steps import at_most_calls
 
 KINDS = ("get", "get", "put", "put", "put", "delete")
 
@@ -153,12 +153,11 @@ def test_one_wrong_answer_is_found(seed: int) -> None:
     assert judge(ops).verdict == "illegal"
 
 
-def test_ten_thousand_operations_on_ten_keys_take_about_a_second() -> None:
+def test_ten_thousand_operations_on_ten_keys_take_few_steps() -> None:
     rng = random.Random(1)
     ops = [replace(op, key=b"k%d" % key) for key in range(10) for op in made(rng, clients=10, count=1000)]
-    began = time.monotonic()
-    assert judge(ops).verdict == "ok"
-    assert time.monotonic() - began < 30, "far slower than it was: the search must have lost its memory"
+    with at_most_calls(2_000_000):
+        assert judge(ops).verdict == "ok"
 
 
 def test_one_hot_key_with_many_unknown_outcomes_is_decided() -> None:

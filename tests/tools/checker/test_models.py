@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -14,6 +13,7 @@ from shardkv.tools.checker.history import FOREVER, NOT_TOLD, History, Op
 from shardkv.tools.checker.linearizability import HistoryBroken, VersionedModel, check_history, judge
 from shardkv.tools.checker.models import MODELS, LockModel, QueueModel, RegisterModel, SetModel
 from shardkv.tools.checker.search import Model
+from tests.tools.checker.steps import at_most_calls
 
 # --- the objects themselves, written without a model ---------------------------------------------------------------------
 
@@ -155,11 +155,10 @@ def busy(rng: random.Random, kind: str, keys: int, clients: int, count: int) -> 
 
 
 @pytest.mark.parametrize("kind", ["register", "queue"])
-def test_ten_thousand_operations_take_about_a_second(kind: str) -> None:
+def test_ten_thousand_operations_take_few_steps(kind: str) -> None:
     ops = busy(random.Random(1), kind, 10, 20, 10_000)
-    began = time.monotonic()
-    assert judge(ops, MODELS[kind]()).verdict == "ok"
-    assert time.monotonic() - began < 20, "far slower than it was"
+    with at_most_calls(2_000_000):
+        assert judge(ops, MODELS[kind]()).verdict == "ok"
 
 
 # --- what is wrong -----------------------------------------------------------------------------------------------------

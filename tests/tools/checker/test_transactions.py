@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Sequence
 from itertools import permutations
 from typing import Any
@@ -14,6 +13,7 @@ from shardkv.tools.checker.history import FOREVER, NOT_TOLD, Op
 from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.picture import picture
 from shardkv.tools.checker.transactions import FORBIDDEN, AppendModel
+from tests.tools.checker.steps import at_most_calls
 
 Steps = Sequence[tuple[Any, ...]]
 
@@ -174,11 +174,10 @@ def test_what_is_called_wrong_has_no_order() -> None:
     assert 125 < sum(verdicts) < 245
 
 
-def test_ten_thousand_transactions_take_about_a_second() -> None:
+def test_ten_thousand_transactions_take_few_steps() -> None:
     ops = made(random.Random(1), 10_000, keys=10, clients=20)
-    began = time.monotonic()
-    assert judge(ops, AppendModel()).verdict == "ok"
-    stale = Op("late", "txn", b"", (("r", 0, None),), None, 1e6, 1e6 + 1, "ok", answer=(("r", 0, ()),))
-    found = judge([*ops, stale], AppendModel())
-    assert found.failed[0].why[0] == "G-single-realtime" and len(found.failed[0].conflict) == 2, str(found)
-    assert time.monotonic() - began < 20, "far slower than it was"
+    with at_most_calls(5_000_000):
+        assert judge(ops, AppendModel()).verdict == "ok"
+        stale = Op("late", "txn", b"", (("r", 0, None),), None, 1e6, 1e6 + 1, "ok", answer=(("r", 0, ()),))
+        found = judge([*ops, stale], AppendModel())
+        assert found.failed[0].why[0] == "G-single-realtime" and len(found.failed[0].conflict) == 2, str(found)

@@ -14,8 +14,10 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.client.lock import SURE
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Code, Install, InstallChunk, Method, unpack_summary
+from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.folder_source import open_source
 from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
 from tests.shardkv.boxes import Box
@@ -111,10 +113,13 @@ def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: 
         trio.run(cluster.down)
 
 
-async def test_a_key_does_not_live_longer_because_its_folder_was_closed(tmp_path: Path) -> None:
+async def test_a_key_does_not_live_longer_because_its_folder_was_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with shardkv.open(tmp_path) as kv:
-        await kv.put("session", b"ann", ttl=0.3)
-    await trio.sleep(0.4)
+        await kv.put("session", b"ann", ttl=3600)
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3601 * 10**9)
     with open_source(tmp_path, 1) as source:
         page = await source.call(Method.READ_SHARD, [0, 1, b"", 1 << 20], deadline_s=None)
     _, summary, entries, last, _ = page
@@ -164,13 +169,15 @@ def test_a_command_runs_alone_and_gets_a_greater_token_each_time(copied: Copied)
 
 
 def test_a_command_ends_with_its_lock_and_so_does_what_it_has_started(copied: Copied) -> None:
-    process = locked(copied, "sleep 60 & trap '' TERM; echo begun; wait; wait; sleep 60", "--ttl", "3")
+    process = locked(copied, "sleep 600 & trap '' TERM; echo begun; wait; wait; sleep 600", "--ttl", "3")
     assert process.stdout is not None and process.stdout.readline() == "begun\n"
     with shardkv.connect_sync(copied.folder) as kv:
         kv.delete("job")
-    began = time.monotonic()
     assert outcome(process) == (3, "shardkv: the lock 'job' was lost, so the command was ended\n")
-    assert time.monotonic() - began < 3
+
+
+def test_the_command_is_killed_before_another_can_get_the_lock() -> None:
+    assert SURE + GRACE < 0.9  # the group's time may run a tenth faster
 
 
 def test_what_nohup_ignores_the_command_ignores_too(copied: Copied) -> None:
