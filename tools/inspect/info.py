@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.config import NSHARDS
-from shardkv.raftlog.codec import loads, unpack_entry
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import (
     CorruptLog,
     hard_copies,
@@ -19,10 +19,13 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import Mode
 from shardkv.store.data_file import read_file_sizes
+from shardkv.store.engine import CorruptRecord, StoreError
 from shardkv.tools.inspect.directory import OpenPeer, open_log
-from shardkv.tools.inspect.state import Moment, moment
+from shardkv.tools.inspect.readable import ends, indexes
+from shardkv.tools.inspect.shard_count import shard_count
+from shardkv.tools.inspect.state import Moment, joins, moment
 from shardkv.tools.inspect.verify import damaged_records, record_count
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.words import Row, counted, named
 
 WRONG_MAX = 10
 """How many damaged records are named."""
@@ -31,7 +34,7 @@ KEYS = (
     *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
     *("membership", "learners", "intent", "slot", "state_hash", "state_hash_now", "without_state", "config"),
-    *("config_committed", "shards", "records", "records_wrong", "checksums"),
+    *("config_committed", "shards", "records", "records_wrong", "checksums", "recovers"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
 
@@ -44,7 +47,8 @@ def info(directory: Path) -> Row:
     the hard state can be read. `state_hash` is stored with the state, `state_hash_now` is computed from it. `config`
     is the configuration in the stored state, `config_committed` the one after the log up to the durable commit.
     `without_state` says why state/ cannot be used; then nothing else is known of it. The sizes are those of the map,
-    of what is used of it, and of what is free again in that.
+    of what is used of it, and of what is free again in that. `first` and `last` are entries that can be read. For
+    `recovers`, see `recovers`.
     """
     with open_log(directory) as peer:
         wrong = list(damaged_records(peer))
@@ -57,6 +61,7 @@ def info(directory: Path) -> Row:
         }
         if not peer.without_state:
             found |= _state(peer)
+        found["recovers"] = recovers(peer, found)
         for kind, engine in peer.engines.items():
             sizes, map_bytes = engine.info(), read_file_sizes(engine.path).map_bytes
             found |= {
@@ -91,7 +96,7 @@ def heading(peer: OpenPeer) -> Row:
     with peer.log.read() as log:
         hard = read_hard(log)
         base, members = read_base(log)
-        first, last = next(log.scan("entries"), None), log.last("entries")
+        first, last = ends(log) or (None, base)
         intent = read_intent(log)
         found |= {
             "boot": read_boot(log),
@@ -103,8 +108,8 @@ def heading(peer: OpenPeer) -> Row:
             "hard_copies": len(hard_copies(log)[0]),
             "commit": hard.commit,
             "base": list(base),
-            "first": first and _position(first[1]),
-            "last": list(base) if last is None else _position(last[1]),
+            "first": first and list(first),
+            "last": list(last),
             "intent": intent and list(intent[0]),
         }
     if not peer.without_state:
@@ -115,28 +120,101 @@ def heading(peer: OpenPeer) -> Row:
     return found | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
 
-def _position(payload: bytes) -> list[int]:
-    return list(unpack_entry(loads(payload)).id)
-
-
 def _state(peer: OpenPeer) -> Row:
-    with moment(peer) as now:
+    shards = shard_count(peer)
+    with moment(peer, shards=shards) as now:
         found: Row = {"state_hash_now": now.machine.state_hash(now.txn).hex()}
         if not peer.is_controller:
-            return found | {"shards": [list(row) for row in now.machine.shard_table(now.txn)]}
-        return found | {"config": _configuration(now), "config_committed": committed_configuration(peer)}
+            known = shards is not None or peer.stamp.gid == 0
+            return found | {"shards": [list(row) for row in now.machine.shard_table(now.txn)] if known else []}
+        return found | {"config": _configuration(now, shards), "config_committed": committed_configuration(peer)}
 
 
 def committed_configuration(peer: OpenPeer) -> Row:
     """The configuration of a controller as of its durable commit. If its log does not continue its state, the stored
     one."""
-    with suppress(CorruptLog), moment(peer, through_log="log" in peer.engines) as now:
-        return _configuration(now)
+    shards = shard_count(peer)
+    with suppress(CorruptLog, CorruptRecord), moment(peer, through_log="log" in peer.engines) as now:
+        return _configuration(now, shards)
     with moment(peer) as now:
-        return _configuration(now)
+        return _configuration(now, shards)
 
 
-def _configuration(now: Moment) -> Row:
+def _configuration(now: Moment, shards: int | None) -> Row:
     from shardkv.ctrler.service import configuration  # which imports all of a peer
 
-    return configuration(now.txn, NSHARDS)
+    found = configuration(now.txn, shards or NSHARDS)
+    return found | {"json": ""} if shards is None and found["num"] == 0 else found  # only a number of shards is in it
+
+
+# --- what a start would recover --------------------------------------------------------------------------------------
+
+
+def recovers(peer: OpenPeer, head: Row) -> Row:
+    """What the peer would have after a start, from its own disk: {text, snapshot, entries, later, later_text,
+    contradiction}. `head` is its `heading`.
+
+    It takes the stored state, which is as of the index `snapshot`, and applies the `entries` that it knows to be
+    committed. Its log has `later` more, whose fate it learns from its group; `later_text` says what they would change.
+    Numbers that are not known are null. `contradiction` is true if log/ and state/ do not fit together.
+    """
+    found: Row = {
+        "text": "",
+        "snapshot": None,
+        "entries": None,
+        "later": None,
+        "later_text": "",
+        "contradiction": False,
+    }
+    if peer.without_state:
+        return found | {"text": "no state: state/ cannot be used"}
+    if "log" not in peer.engines:
+        with moment(peer) as now:
+            return found | {"text": f"{_holds(now)}, from its stored state"}
+    with peer.view() as view:
+        assert view.log is not None
+        last = indexes(view.log)[1]
+        try:
+            with suppress(CorruptRecord):  # a start does not need the entry that its state has applied
+                joins(view.log, read_applied(view.meta)[0])
+        except CorruptLog as error:
+            text = f"nothing as it is: log/ and state/ do not fit, one may be an old copy ({error})"
+            return found | {"text": text, "contradiction": True}
+    snapshot = head["applied"][1]
+    commit = max(head["commit"], snapshot)
+    entries, later = commit - snapshot, max(last - commit, 0)
+    source = f"the snapshot at index {snapshot}" if snapshot else "an empty state"
+    holds = _holds_at(peer, commit)
+    found |= {"snapshot": snapshot, "entries": entries, "later": later}
+    found["text"] = f"{holds}, from {source}" + (f" plus {counted(entries, 'entry', 'entries')}" if entries else "")
+    if later:
+        then = _holds_at(peer, last)
+        more = counted(later, "more entry", "more entries")
+        found["later_text"] = f"its log has {more}, which this disk does not mark as committed"
+        found["later_text"] += "" if then == holds else f"; then it has {then}"
+    return found
+
+
+def _holds_at(peer: OpenPeer, index: int) -> str:
+    try:
+        with moment(peer, through_log=True, committed=index) as now:
+            return _holds(now)
+    except (StoreError, CodecError) as error:
+        return f"a state that cannot be computed ({error})"
+
+
+def _holds(now: Moment) -> str:
+    if now.is_controller:
+        config = _configuration(now, None)
+        if config["num"] is None:
+            return f"a damaged configuration ({config['damaged']})"
+        running = "" if config["next"] is None else f" with change {config['next']} unfinished"
+        return f"configuration {config['num']}{running}"
+    table = now.machine.shard_table(now.txn)
+    served = [row for row in table if row.state == "serving"]
+    text = f"{counted(sum(row.rows for row in served), 'key')} in {named('shard', (row.shard for row in served))}"
+    text = text if served else "no shard that it serves"
+    for state, word in (("frozen", "frozen"), ("staging", "arriving")):
+        if numbers := [row.shard for row in table if row.state == state]:
+            text += f", {named('shard', numbers)} {word}"
+    return text

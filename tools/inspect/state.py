@@ -22,7 +22,7 @@ from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.protocol import MAX_KEY_BYTES, decode_reply
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
-from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, apply_operation, counters, decode_session
+from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, Sessions, counters, decode_session
 from shardkv.raftlog.storage import (
     CorruptLog,
     SlotEngine,
@@ -40,6 +40,7 @@ from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64
 from shardkv.tools.inspect.directory import NotThere, OpenPeer, View, open_peer
 from shardkv.tools.inspect.log import Wanted, plain
+from shardkv.tools.inspect.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, position, shown
 
 OVERLAY_BYTES_MAX = 256 << 20
@@ -74,6 +75,7 @@ class Player:
         self.machine = machine
         self.at = at
         self._overlay = Overlay(engine)
+        self._sessions = Sessions(machine, self._overlay)  # a new one would count all long replies again
         self._time_ms = read_time(self._overlay)
         self._level = FIRST_LEVEL
         self._spill = spill
@@ -99,7 +101,9 @@ class Player:
 
     def do(self, operation: Operation) -> bytes:
         """Apply one operation of the entry at `at`. Returns the encoded reply."""
-        return apply_operation(self.machine, self._overlay, operation, AppliedAt(self.at, self._time_ms, self._level))
+        reply = self._sessions.apply(operation, AppliedAt(self.at, self._time_ms, self._level))
+        self._sessions.settle()
+        return reply
 
     def settle(self) -> None:
         """Limit the memory that is used. Call it between entries. Raises `StoreError` if there is too much and no
@@ -174,22 +178,33 @@ class Moment:
 
 
 @contextmanager
-def moment(peer: OpenPeer, *, through_log: bool = False, shards: int | None = None) -> Iterator[Moment]:
-    """The stored state, or with `through_log` the state as of the durable commit. Keep it short, as `OpenPeer.view`,
-    which also explains `shards`. Raises `StoreError`, and `NotThere` for the log of a kvsrv."""
+def moment(
+    peer: OpenPeer, *, through_log: bool = False, shards: int | None = None, committed: int = 0
+) -> Iterator[Moment]:
+    """The stored state, or with `through_log` the state as of the durable commit, or of the index `committed` if that is
+    greater. Keep it short, as `OpenPeer.view`, which also explains `shards`. Raises `StoreError`, `ShardsUnknown`, and
+    `NotThere` for the log of a kvsrv."""
     if through_log:
         _ = peer.log  # raises for a kvsrv
+    shards = shard_count(peer, shards)
     with peer.view(shards) as view:
         stored = None if view.log is None else read_applied(view.meta)[0]
         if not through_log or view.log is None or stored is None:
             yield Moment(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine)
             return
-        commit = read_hard(view.log).commit
+        commit = max(read_hard(view.log).commit, committed)
         with overlaid(view, stored) as player:
             if commit > stored.index and joins(view.log, stored):
                 for entry in read_entries(view.log, stored.index + 1, commit):
+                    need_shards(peer, shards, entry)
                     player.play(entry)
             yield Moment(peer.name, peer.is_controller, player.at, stored, True, player.view, view.machine)
+
+
+def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
+    """Raise `ShardsUnknown` if the entry cannot be applied without the number of shards, and `shards` is None."""
+    if shards is None and peer.stamp.gid and entry.kind is EntryKind.COMMAND:
+        raise ShardsUnknown
 
 
 # --- keys ------------------------------------------------------------------------------------------------------------

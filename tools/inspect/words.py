@@ -62,3 +62,24 @@ def shown(data: bytes, longest: int = 64) -> str:
     if not text.isprintable():
         text = "0x" + head.hex()
     return text if len(data) <= longest else f"{text}... ({len(data)} bytes)"
+
+
+def safe(text: str) -> str:
+    """Text from a disk for a terminal: characters that are not printable are escaped, so none of them is obeyed."""
+    if text.isprintable():
+        return text
+    return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in text)
+
+
+def counted(number: int, one: str, several: str = "") -> str:
+    """A number with its noun: "1 shard", "2 shards"."""
+    return f"{number} {one if number == 1 else several or one + 's'}"
+
+
+def named(noun: str, numbers: Iterable[int]) -> str:
+    """Numbered things: "shard 1", "shards 1 and 3", "shards 0-3, 7 and 9", "no shard"."""
+    found = sorted(numbers)
+    if len(found) < 2:
+        return f"{noun} {found[0]}" if found else f"no {noun}"
+    parts = [str(number) for number in found] if len(found) == 2 else ranges(found).split(", ")
+    return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"

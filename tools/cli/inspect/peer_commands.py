@@ -20,7 +20,7 @@ from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, p
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, warn
 from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each, verify_places
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.words import Row, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 """The kinds of entries, and of the commands in them."""
@@ -55,39 +55,50 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
 @places
 @json_option
 def info(directories: list[Path], as_json: bool) -> None:
-    """Show who a peer is and where it stands: term, vote, positions in its log, configuration or shards, sizes.
+    """Show what a peer would recover from its disk, then term, vote, positions in its log, configuration or shards, sizes.
 
     \b
     Example: shardkv inspect info shardkv-data/server-0-0
     --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
     vote mode recover_to highest hard_copies commit base first last applied membership learners intent slot state_hash
-    state_hash_now without_state config config_committed shards records records_wrong checksums and, of log and state,
-    _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers. Exit code 1 if a record is damaged, or if state/
-    cannot be used (without_state says why).
+    state_hash_now without_state config config_committed shards records records_wrong checksums recovers {text snapshot
+    entries later later_text contradiction} and, of log and state, _used_bytes _free_bytes _map_bytes _map_percent
+    _txnid _readers. Exit code 1 if a record is damaged, if log/ and state/ do not fit together, or if state/ cannot be
+    used (without_state says why).
     """
     found, worst = read_each(peer_info, directories)
     for peer in found:
         (put_out if as_json else _print_info)(peer)
-        worst = max(worst, NEGATIVE if peer["records_wrong"] or peer["without_state"] else 0)
+        wrong = peer["records_wrong"] or peer["without_state"] or peer.get("recovers", {}).get("contradiction")
+        worst = max(worst, NEGATIVE if wrong else 0)
     sys.exit(worst)
 
 
 def _print_info(found: Row) -> None:
     from rich.table import Table
+    from rich.text import Text
 
-    table = Table(title=found["name"], show_header=False, title_justify="left")
+    if recovers := found.get("recovers"):  # a running peer of 0.2.0 does not say it
+        click.echo(safe(f"{found['name']} would recover {recovers['text']}"))
+        if recovers["later_text"]:
+            click.echo(safe(f"  {recovers['later_text']}"))
+    table = Table(title=None if recovers else found["name"], show_header=False, title_justify="left")
     for key, value in found.items():
-        if value is None:
-            continue
-        if key == "shards":
-            value = "\n".join(f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value)
-        elif key in ("config", "config_committed"):
-            following = "" if value["next"] is None else f", changing to {value['next']}"
-            value = f"{value['num']}{following}\n{value['json']}"
-        elif key == "records_wrong":
-            value = "\n".join(value) or "none"
-        table.add_row(key, str(value))
+        if value is not None and key != "recovers":
+            table.add_row(_LABELS.get(key, key), Text("\n".join(map(safe, _info_lines(key, value)))))
     put_table(table)
+
+
+_LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot"}
+
+
+def _info_lines(key: str, value: Any) -> list[str]:
+    if key == "shards":
+        return [f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value] or ["none"]
+    if key in ("config", "config_committed"):
+        following = "" if value["next"] is None else f", changing to {value['next']}"
+        return [f"{value['num']}{following}", *filter(None, [value.get("damaged") or value["json"]])]
+    return (value or ["none"]) if key == "records_wrong" else [str(value)]
 
 
 @click.command()

@@ -1,0 +1,57 @@
+"""`inspect info` begins with what the peer would recover."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop
+from tests.tools.inspect.played_peer import make_past
+from tests.tools.inspect.small_peer import damage_record
+from tests.tools.inspect.test_config_history import FIRST, SECOND, in_force, posted
+
+
+def test_a_controller_recovers_the_configuration_in_its_log(tmp_path: Path) -> None:
+    steps = [posted(FIRST, 0), in_force(FIRST, 0), posted(SECOND, 1), in_force(SECOND, 1)]
+    log = [noop(2, 2, 0), *(command(3 + n, 2, one) for n, one in enumerate(steps))]
+    directory = Made(0, log, 5, gid=0).write(tmp_path)
+    assert run("info", directory)[1].splitlines()[:2] == [
+        "server-0-0 would recover configuration 1 with change 2 unfinished, from an empty state plus 5 entries",
+        "  its log has 1 more entry, which this disk does not mark as committed; then it has configuration 2",
+    ]
+    assert json.loads(run("info", directory, "--json")[1])["config"] == {"num": 0, "next": None, "json": ""}
+
+
+def test_a_group_recovers_its_snapshot_and_the_committed_entries(tmp_path: Path) -> None:
+    past = make_past(1)
+    found = json.loads(run("info", past.write(tmp_path, 20, 28), "--json")[1])["recovers"]
+    assert found["text"] == f"{len(past.rows[28])} keys in shards 0-3, from the snapshot at index 20 plus 8 entries"
+    assert (found["snapshot"], found["entries"], found["later"]) == (20, 8, past.last - 28)
+
+
+def test_a_damaged_last_entry_does_not_hide_the_rest(tmp_path: Path) -> None:
+    past = make_past(1)
+    directory = past.write(tmp_path, 20, 28)
+    damage_record(directory, "log", "entries", past.last.to_bytes(8, "big"))
+    code, out, _ = run("info", directory, "--json")
+    found = json.loads(out)
+    assert (code, found["last"], len(found["records_wrong"])) == (1, [2, past.last - 1], 1)
+    assert "cannot be computed" in found["recovers"]["later_text"]
+
+
+def test_the_number_of_shards_comes_from_the_settings_or_is_not_known(tmp_path: Path) -> None:
+    directory = Made(0, commands(2, 4, 2), 4).write(tmp_path)
+    for cluster, rows in ((bytes(16), 0), (CLUSTER, 3)):
+        (tmp_path / "cluster.toml").write_text(f'cluster = "{cluster.hex()}"\nshards = 3\n')
+        found = json.loads(run("info", directory, "--json")[1])
+        assert len(found["shards"]) == rows and ("cannot be computed" in found["recovers"]["text"]) == (not rows)
+
+
+def test_an_old_log_beside_a_new_state_is_a_finding(tmp_path: Path) -> None:
+    directory = make_past(1).write(tmp_path / "new", 20, 28)
+    shutil.rmtree(directory / "log")
+    shutil.copytree(make_past(1, 5).write(tmp_path / "old", 5, 5) / "log", directory / "log")
+    code, out, _ = run("info", directory)
+    assert code == 1 and "log/ and state/ do not fit" in out.splitlines()[0]

@@ -1,0 +1,137 @@
+"""Read on past damaged records: all that can be read, and in between what cannot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from shardkv.raftlog.storage import read_base, read_entries, read_hard
+from shardkv.raftlog.types import Entry, LogId
+from shardkv.store.engine import CorruptRecord, Engine, ReadTxn, StoreError
+
+BATCH = 256
+"""Entries per read transaction. A person may read the output slowly, and that must not pin pages of a running
+peer."""
+BATCH_BYTES = 4 << 20
+TRIES_MAX = 10_000
+"""After so many unreadable entries in a row, the rest counts as unreadable."""
+
+
+class Gap(NamedTuple):
+    """The entries first..last cannot be shown. `damage` is false if a running peer has compacted them meanwhile."""
+
+    first: int
+    last: int
+    why: str
+    damage: bool = True
+
+    @property
+    def text(self) -> str:
+        """The gap in words."""
+        which = f"entry {self.first}" if self.first == self.last else f"entries {self.first}..{self.last}"
+        return f"{which} cannot be read: {self.why}"
+
+
+def indexes(txn: ReadTxn) -> tuple[int, int]:
+    """The first and the last index that a log has, readable or not; (1, 0) if it is empty. Entries at or below the base
+    may be among them."""
+    first = _index_of(lambda: next(txn.scan("entries"), None), lambda: read_base(txn)[0].index + 1)
+    last = _index_of(lambda: txn.last("entries"), lambda: read_hard(txn).highest.index)
+    return (1, 0) if first is None or last is None else (first, last)
+
+
+def _index_of(record: Callable[[], tuple[bytes, bytes] | None], otherwise: Callable[[], int]) -> int | None:
+    try:
+        found = record()
+    except StoreError as error:
+        # The damage may be in the key. No log reaches the index 2^40.
+        if isinstance(error, CorruptRecord) and len(error.key) == 8 and error.key.startswith(bytes(3)):
+            return int.from_bytes(error.key, "big")
+        return otherwise()
+    return None if found is None else int.from_bytes(found[0], "big")
+
+
+def ends(txn: ReadTxn) -> tuple[LogId, LogId] | None:
+    """The positions of the first and the last entry that can be read; None if there is none."""
+    first, last = indexes(txn)
+    low = _first_readable(txn, range(first, last + 1))
+    high = _first_readable(txn, range(last, first - 1, -1))
+    return None if low is None or high is None else (low, high)
+
+
+def _first_readable(txn: ReadTxn, among: range) -> LogId | None:
+    for index in among[:TRIES_MAX]:
+        with suppress(StoreError):
+            for entry in read_entries(txn, index, index):
+                return entry.id
+    return None
+
+
+def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | Gap]:
+    """Each index of first..last once and in order, as an entry or in a gap. They are read in batches, each as of
+    another moment. So they end earlier if a running peer removes its last entries meanwhile."""
+    while first <= last:
+        with engine.read() as txn:
+            batch = _batch(txn, first, last)
+        if not batch:
+            return
+        yield from batch
+        first = (batch[-1].last if isinstance(batch[-1], Gap) else batch[-1].id.index) + 1
+
+
+def _batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
+    found: list[Entry | Gap] = []
+    size = 0
+    try:
+        for entry in read_entries(txn, expected):
+            index = entry.id.index
+            if index < expected:
+                raise StoreError(f"entry {index} stands in its place")
+            if index > expected:
+                compacted = read_base(txn)[0].index >= index - 1 and indexes(txn)[0] == index
+                why = "compacted just now" if compacted else "missing from the log"
+                found.append(Gap(expected, min(index - 1, last), why, not compacted))
+            if index <= last:
+                found.append(entry)
+            expected = index + 1
+            size += entry.size_bytes
+            if index >= last or len(found) >= BATCH or size >= BATCH_BYTES:
+                break
+    except StoreError as error:
+        following = _first_readable(txn, range(expected, last + 1))
+        if following is not None and following.index == expected:  # the damage is in a record beside it
+            return [*found, *read_entries(txn, expected, expected)]
+        why = error.why if isinstance(error, CorruptRecord) else str(error)
+        found.append(Gap(expected, last if following is None else following.index - 1, why))
+    return found
+
+
+class Skipping:
+    """A view whose forward scans go on after a damaged record. `skipped` has the errors."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self.skipped: list[CorruptRecord] = []
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """See `ReadTxn.get`."""
+        return self._txn.get(table, key)
+
+    def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
+        """See `ReadTxn.last`."""
+        return self._txn.last(table, start, stop)
+
+    def scan(
+        self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `ReadTxn.scan`."""
+        while True:
+            try:
+                yield from self._txn.scan(table, start, stop, reverse=reverse)
+                return
+            except CorruptRecord as error:
+                if reverse or error.key < start:  # its key is damaged, so there is no place after it
+                    raise
+                self.skipped.append(error)
+                start = error.key + b"\0"
