@@ -53,8 +53,12 @@ from shardkv.ctrler.moves import UnexpectedReply
 from shardkv.ctrler.upgrade import raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
-from shardkv.peer.host import Event, PeerHost, PeerSpec, create_peer, run_hosts, wall_ms
-from shardkv.peer.kvsrv_host import KvServerHost, create_kvsrv
+from shardkv.peer.host import host
+from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
+from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
+from shardkv.peer.replica import Event, Replica, wall_ms
+from shardkv.peer.server import GroupServer
+from shardkv.peer.settings import PeerSettings
 from shardkv.peer.tokens import Grant, checked_grant
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, decode_reply, error
 from shardkv.raftlog.codec import CodecError, array
@@ -62,7 +66,6 @@ from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RpcClient
-from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import ReadTxn
 
@@ -536,12 +539,12 @@ def _withdraw(name: Any, grants: dict[str, Grant]) -> None:
 # --- the process -----------------------------------------------------------------------------------------------------
 
 
-def create_controller(spec: PeerSpec, recover_to: LogId | None = None, *, forming: bool = False) -> None:
+def create_controller(settings: PeerSettings, recover_to: LogId | None = None, *, forming: bool = False) -> None:
     """Create the directory of a controller peer; see `create_peer`. Raises `CannotOpen` if it exists."""
-    if spec.store == "kvsrv":
-        create_kvsrv(spec, KvMachine())
+    if settings.is_kvsrv:
+        create_kvsrv(settings, KvMachine())
     else:
-        create_peer(spec, KvMachine(), recover_to, forming=forming)
+        create_peer(settings, KvMachine(), recover_to, forming=forming)
 
 
 def configuration(view: ReadTxn, shards: int) -> dict[str, Any]:
@@ -569,30 +572,25 @@ def group_clients(rpc: RpcClient) -> Callable[[int, tuple[str, ...]], GroupCalle
     return group_of
 
 
-async def run_controller(spec: PeerSpec, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
+async def run_controller(settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
     """Run a controller peer until `stop` is set."""
 
-    def make_service(host: PeerHost | KvServerHost, rpc: TcpRpcClient) -> ControllerService:
+    def make_service(replica: Replica, server: GroupServer) -> ControllerService:
         return ControllerService(
-            host.node,
-            host.machine,
-            group_clients(rpc),
-            host.server.not_leader,
+            replica.node,
+            replica.machine,
+            group_clients(replica.rpc),
+            server.not_leader,
             nonce=SystemRandom().randbytes(12),
-            shards=spec.shards,
-            cluster=spec.cluster,
+            shards=settings.shards,
+            cluster=settings.cluster,
             wall_ms=wall_ms,
-            level=host.level,
+            level=replica.level,
             on_event=on_event,
         )
 
-    def config_of(view: ReadTxn) -> dict[str, Any]:
-        return configuration(view, spec.shards)
-
-    if spec.store == "kvsrv":
-        await KvServerHost(spec, KvMachine(), on_event, config_of=config_of).run(stop, make_service)
-        return
-    await run_hosts(
-        lambda damage: PeerHost(spec, KvMachine(), on_event, config_of=config_of, damage=damage),
-        lambda host: host.run(stop, make_service),
+    kind = KvsrvReplica if settings.is_kvsrv else RaftReplica
+    await run_replicas(
+        lambda **after: kind(settings, KvMachine(), on_event, partial(configuration, shards=settings.shards), **after),
+        lambda replica: host(replica, stop, make_service),
     )

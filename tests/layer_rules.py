@@ -40,10 +40,7 @@ LAYERS = {
 ONE_MODEL = "tools/simnet/"
 
 # Imports against the order, and circles by their first module, that are still to be removed.
-PENDING = (
-    *("tools/cluster/local.py:", "shardkv/peer/admin.py:"),
-    *("shardkv/client/api.py:", "shardkv/redis/connection.py:"),
-)
+PENDING = (*("shardkv/client/api.py:", "shardkv/redis/connection.py:"),)
 
 
 def imported(tree: Tree) -> Iterator[tuple[Source, int, Source]]:

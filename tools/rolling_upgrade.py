@@ -9,26 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import trio
 
 from shardkv.ctrler.api import CHANGE_DEADLINE_S, upgrade
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.first_format import old_data_elsewhere
-from shardkv.places import peer_name, settings_file
+from shardkv.places import settings_file
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.storage import read_base, read_entries, read_hard
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.engine import FormatMismatch
-from shardkv.tools.cluster.peer_calls import cluster_status, controller_client, group_levels, network
+from shardkv.tools.cluster.peer_calls import PeerRow, cluster_status, controller_client, group_levels, network, running
 from shardkv.tools.cluster.processes import has_data
 from shardkv.tools.cluster.settings import Manifest, read_settings
+from shardkv.tools.cluster.stored_level import committed_level
 
 LEARN_S = 5.0
 """How long to wait until the followers know the new level, too."""
-
-Rows = list[dict[str, Any]]
 
 
 class Upgraded(NamedTuple):
@@ -50,7 +48,7 @@ async def raise_level(
     `Unavailable` if they do not answer."""
     rows = await cluster_status(cluster, token, seeds)
     levels = group_levels(rows)
-    if levels.get(0, 0) >= LEVEL and (old := [row for row in rows if row.get("level_max", LEVEL) < LEVEL]):
+    if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
         raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
     if all(levels.get(row["gid"], 0) >= LEVEL for row in rows):
         return Upgraded(levels[0], raised=False)
@@ -68,49 +66,56 @@ async def raise_level(
                 raise Refused(f"{refused}. Nothing was changed") from refused
             raise NotUpgraded(f"not finished: {refused}") from refused
     with trio.move_on_after(LEARN_S):
-        while any(row.get("level", LEVEL) < LEVEL for row in await cluster_status(cluster, token, seeds)):
+        while any(row["level"] < LEVEL for row in running(await cluster_status(cluster, token, seeds))):
             await trio.sleep(0.05)
     return Upgraded(LEVEL, raised=True)
 
 
-def _obstacles(rows: Rows) -> str:
+def _obstacles(rows: Sequence[PeerRow]) -> str:
     """The peers that are not known to offer the level, and why; "" if there are none."""
     names: dict[str, list[str]] = {}
     for row in rows:
-        if row["state"] != "running":
+        if "role" not in row:
             names.setdefault("no answer from", []).append(row["name"])
         elif row["level_max"] < LEVEL:
             names.setdefault(f"version {row['version']} still runs on", []).append(row["name"])
     return "; ".join(f"{why} {', '.join(peers)}" for why, peers in names.items())
 
 
-def stored_level(folder: Path, manifest: Manifest) -> int:
-    """The level that the files in this folder prove for all groups of a cluster. Raises `StoreError` and
-    `SettingsError`."""
-    return min(
-        max(_level_of_peer(folder, manifest.cluster, name) for name in manifest.names(gid))
+class StoredLevel(NamedTuple):
+    """The level that the files in a folder show for all groups of a cluster."""
+
+    level: int
+    by_settings: tuple[int, ...]
+    """The groups for which no data shows it. Their settings only say with which level they were meant to begin."""
+
+
+def stored_level(folder: Path, manifest: Manifest) -> StoredLevel:
+    """Read the level without asking a peer. Raises `StoreError` and `SettingsError`."""
+    groups = {
+        gid: [_level_of_peer(folder, manifest.cluster, name) for name in manifest.names(gid)]
         for gid, group in manifest.groups.items()
         if group.active
-    )
+    }
+    level = min(max(peer.level for peer in peers) for peers in groups.values())
+    shown = {gid for gid, peers in groups.items() for peer in peers if peer.from_data and peer.level >= level}
+    return StoredLevel(level, tuple(sorted(groups.keys() - shown)))
 
 
-def _level_of_peer(folder: Path, cluster: bytes, name: str) -> int:
-    from shardkv.raftlog.storage import level_of
-    from shardkv.tools.inspect.directory import open_peer
+class _PeerLevel(NamedTuple):
+    level: int
+    from_data: bool
 
-    file, directory, level = settings_file(folder, name), folder / name, FIRST_LEVEL
+
+def _level_of_peer(folder: Path, cluster: bytes, name: str) -> _PeerLevel:
+    """By the peer's own data, where its settings say or else in `folder`. Without any, by its settings."""
+    file, directories, level = settings_file(folder, name), [folder / name], FIRST_LEVEL
     if file.exists():
         settings = read_settings(file)
         if old := old_data_elsewhere(file, name, settings.directory):
             raise FormatMismatch(old)
-        directory, level = settings.directory if has_data(settings.directory) else directory, settings.level
-    if not has_data(directory):
-        return level
-    with open_peer(directory) as peer, peer.view() as view:
-        if (peer.stamp.cluster, peer_name(peer.stamp.gid, peer.stamp.peer)) != (cluster, name):
-            return level  # the peers of several machines may use the same path
-        if view.log is None:
-            return level_of(peer.stamp.version)
-        base, membership = read_base(view.log)
-        committed = read_entries(view.log, base.index + 1, read_hard(view.log).commit)
-        return max((entry.level for entry in committed), default=membership.level)
+        directories, level = [settings.directory, *directories], settings.level
+    for directory in filter(has_data, directories):
+        if (committed := committed_level(directory, cluster, name)) is not None:
+            return _PeerLevel(committed, from_data=True)
+    return _PeerLevel(level, from_data=False)

@@ -39,15 +39,13 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
+from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import address_text, is_loopback
-from shardkv.tools.cluster.settings import PeerSettings, read_settings
+from shardkv.tools.cluster.settings import read_settings
 from shardkv.tools.cluster.toml_file import SettingsError
 
 if TYPE_CHECKING:
     import trio
-
-    from shardkv.peer.host import PeerSpec
-    from shardkv.raftlog.net.tls import Certificate
 
 
 # --- memory ----------------------------------------------------------------------------------------------------------
@@ -97,7 +95,7 @@ _ADDRESS_ERRORS = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES
 
 
 RunPeer = Callable[..., Awaitable[None]]
-PeerKind = Callable[[PeerSettings], "tuple[RunPeer, Callable[[PeerSpec], None]]"]
+PeerKind = Callable[[PeerSettings], tuple[RunPeer, Callable[[PeerSettings], None]]]
 """For the settings of a peer: the function that runs it, and the one that creates its directory."""
 
 
@@ -163,45 +161,33 @@ def serve(
     report = EventWriter(as_json, file.stem)
     if not __debug__:
         return report.fail("python -O removes the assertions that protect the data: run without -O", USAGE)
+    if failpoints is None:
+        failpoints = os.environ.get("SHARDKV_FAILPOINTS")
     try:
-        settings = read_settings(file)
-        certificate = _certificate(settings)
+        settings = replace(
+            read_settings(file),
+            view_command=VIEW_COMMAND,
+            export_command=EXPORT_COMMAND,
+            failpoints=failpoints is not None,
+        )
+        settings.certificate  # noqa: B018  # raises if it cannot be used
     except (SettingsError, OSError, ValueError) as error:
         return report.fail(str(error), USAGE)
     report.name = settings.name
     if old := old_data_elsewhere(file, settings.name, settings.directory):
         return report.fail(f"{settings.name}: {old}", STORAGE)
-    if failpoints is None:
-        failpoints = os.environ.get("SHARDKV_FAILPOINTS")
     if failpoints is not None and not is_loopback(settings.listen[0]):
         return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", USAGE)
-    return _serve(settings, certificate, report, new, failpoints, host or _host)
+    return _serve(settings, report, new, failpoints, host or _host)
 
 
-def _certificate(settings: PeerSettings) -> Certificate | None:
-    if settings.cert is None:
-        return None
-    from shardkv.raftlog.net.tls import Certificate
-
-    return Certificate(settings.cert, settings.key, settings.secret.ca)
-
-
-def _serve(
-    settings: PeerSettings,
-    certificate: Certificate | None,
-    report: EventWriter,
-    new: bool,
-    failpoints: str | None,
-    host: PeerKind,
-) -> int:
+def _serve(settings: PeerSettings, report: EventWriter, new: bool, failpoints: str | None, host: PeerKind) -> int:
     import trio
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
     from shardkv.tools.cluster.processes import data_lost_text, has_data
 
-    spec = replace(settings.spec(), view_command=VIEW_COMMAND, export_command=EXPORT_COMMAND)
-    spec = replace(spec, certificate=certificate, failpoints=failpoints is not None)
     if failpoints is not None and (wrong := _arm(failpoints)):
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -211,21 +197,21 @@ def _serve(
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     report({"event": "imported"})
-    if settings.secret.encrypt is False and not is_loopback(settings.listen[0]):
+    if settings.encrypt is False and not is_loopback(settings.listen[0]):
         report({"event": "trouble", "text": INSECURE})
     code = OK
     try:
         if new:
-            spec.directory.parent.mkdir(parents=True, exist_ok=True)
-            if (spec.directory / "log").exists():
+            settings.directory.parent.mkdir(parents=True, exist_ok=True)
+            if (settings.directory / "log").exists():
                 return report.fail(
-                    f"{settings.name}: {spec.directory} exists already: start the peer without --new", STORAGE
+                    f"{settings.name}: {settings.directory} exists already: start the peer without --new", STORAGE
                 )
-            create(spec)
-        elif not has_data(spec.directory):
+            create(settings)
+        elif not has_data(settings.directory):
             first = f"its first start of all needs --new: `shardkv serve --new {settings.name}.toml`"
-            return report.fail(f"{data_lost_text(settings.name, spec.directory)}; {first}", STORAGE)
-        trio.run(_until_told, run, spec, report)
+            return report.fail(f"{data_lost_text(settings.name, settings.directory)}; {first}", STORAGE)
+        trio.run(_until_told, run, settings, report)
     except* StoreError as group:
         code = report.fail(f"{settings.name}: {leaves(group)[0]}", STORAGE)
     except* OSError as group:
@@ -251,18 +237,19 @@ def _arm(failpoints: str) -> str:
     return ""
 
 
-def _host(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSpec], None]]:
+def _host(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], None]]:
     """How to run a peer of these settings, and how to create its directory."""
     if settings.gid == 0:
         from shardkv.ctrler.service import create_controller, run_controller
 
         return run_controller, partial(create_controller, forming=True)
-    from shardkv.peer.host import create_peer, run_peer
+    from shardkv.peer.host import run_peer
+    from shardkv.peer.raft_replica import create_peer
 
     return run_peer, partial(create_peer, forming=True)
 
 
-async def _until_told(run: RunPeer, spec: PeerSpec, report: EventWriter) -> None:
+async def _until_told(run: RunPeer, settings: PeerSettings, report: EventWriter) -> None:
     """Run the peer. The first signal asks it to end, the second ends it at once."""
     import signal
 
@@ -272,7 +259,7 @@ async def _until_told(run: RunPeer, spec: PeerSpec, report: EventWriter) -> None
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_on_signals, signals, stop, nursery.cancel_scope)
-            await run(spec, on_event=report, stop=stop)
+            await run(settings, on_event=report, stop=stop)
             nursery.cancel_scope.cancel()
 
 

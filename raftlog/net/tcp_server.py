@@ -564,7 +564,7 @@ class TcpServer:
                     client.say_at_work()
 
     def status(self) -> dict[str, Any]:
-        """The key `port` of PEER_STATUS (`shardkv.peer.admin`)."""
+        """The key `port` of PEER_STATUS (`shardkv.peer.status`)."""
         counts = self.counts
         return {
             "connections": self.connections,

@@ -1,10 +1,12 @@
 """The process of a peer: what stands between its sockets, its disk and its state machine.
 
-server                 takes requests, and replies from the replicated state
-admin, metrics         what a peer says about itself
-tokens                 who may call
-disk, first_format     opens, repairs and watches the disk
-disk_views, exports    the disk for callers that cannot read its files
-kvsrv                  a single server without Raft
-host, kvsrv_host       put all of it together, and run it
+settings                       what a peer must be told
+server                         takes requests, and replies from the replicated state
+status, admin, metrics         what a peer says about itself
+tokens                         who may call
+disk, first_format             opens, repairs and watches the disk
+disk_views, exports            the disk for callers that cannot read its files
+kvsrv                          a single server without Raft
+replica                        a disk with its node: raft_replica or kvsrv_replica
+host                           puts all of it together, and runs it
 """

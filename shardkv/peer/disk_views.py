@@ -10,7 +10,7 @@ process, and the caller gets the output in pages. The method is `PEER_VIEW`:
                                         a reply with an exit code is the last one
     ["close", number]      [true]       ends the process
 
-This module does not know `inspect`. The command comes from `PeerSpec.view_command`; the words and the directory are
+This module does not know `inspect`. The command comes from `PeerSettings.view_command`; the words and the directory are
 added to it.
 
 **The rule**: a view must not disturb its peer. The process may crash on damaged data, and the peer never waits for

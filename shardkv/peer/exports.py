@@ -4,7 +4,7 @@ A compaction deletes old log entries. If `keep_exports` is above 0, the peer fir
 directory to `exports/export-<index>.skv`. `<index>` is the last applied entry in it. With the exports, `shardkv
 inspect replay` can show the state at each index since the oldest one.
 
-Another process writes the export (`PeerSpec.export_command`), so the peer keeps working. Only the compaction waits,
+Another process writes the export (`PeerSettings.export_command`), so the peer keeps working. Only the compaction waits,
 at most `EXPORT_S`.
 
 **The rule**: an export that fails does not stop the compaction. The peer reports the problem, and compacts its log

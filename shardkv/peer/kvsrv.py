@@ -2,7 +2,7 @@
 2).
 
 `shardkv.open` uses it inside the caller's process. A cluster can use one to keep its configuration:
-`shardkv.peer.kvsrv_host` is the process for that.
+`shardkv.peer.kvsrv_replica` does that.
 
 **The rule**: a client gets the reply to a write only after the commit. Operations that wait at the same time share a
 commit. Reads see the last commit.

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from shardkv.machine.shards import ShardRecord
+from shardkv.peer.status import BriefStatus
 
 REQUEST_BYTES, REQUEST_S = 8 << 10, 5.0
 """The longest request, and how many seconds it may take with its answer."""
@@ -31,15 +32,15 @@ Sample = tuple[Mapping[str, Any], float]
 
 
 def _families(
-    status: Mapping[str, Any], shards: Mapping[str, int], keys: int
+    status: BriefStatus, shards: Mapping[str, int], keys: int
 ) -> Iterator[tuple[str, str, str, list[Sample]]]:
-    """(name, type, description, samples) of each figure. `status` is the reply to PEER_STATUS (`shardkv.peer.admin`)."""
+    """(name, type, description, samples) of each figure."""
 
     def one(value: float) -> list[Sample]:
         return [({}, value)]
 
-    port: Mapping[str, Any] = status["port"]
-    named = {key: status[key] for key in ("name", "cluster", "gid", "peer")}
+    port = status["port"]
+    named = {"name": status["name"], "cluster": status["cluster"], "gid": status["gid"], "peer": status["peer"]}
     yield "shardkv_peer", "info", "Who this peer is.", [(named, 1)]
     yield "shardkv_healthy", "gauge", "1 if the peer can do its part.", one(status["health"] == "ok")
     yield "shardkv_leader", "gauge", "1 if it leads its group.", one(status["role"] == "leader")
@@ -70,7 +71,7 @@ def _families(
         yield "shardkv_certificate_expiry_seconds", "gauge", about, one(port["certificate"]["expires_s"])
 
 
-def metrics_text(status: Mapping[str, Any], shards: Mapping[str, int], keys: int) -> str:
+def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int) -> str:
     """The status of a peer as OpenMetrics. `shards` has the number of its shards in each state."""
     lines = []
     for name, kind, about, samples in _families(status, shards, keys):
@@ -82,18 +83,17 @@ def metrics_text(status: Mapping[str, Any], shards: Mapping[str, int], keys: int
     return "\n".join([*lines, "# EOF\n"])
 
 
-def reason_against(status: Mapping[str, Any]) -> str:
+def reason_against(status: BriefStatus) -> str:
     """Why the peer cannot do its work now. Empty if it can."""
     if status["health"] != "ok":
-        return str(status["health"])
+        return status["health"]
     return "" if status["leader"] is not None else "its group has no leader that it knows"
 
 
 class MetricsServer:
-    """Answers monitors. `status` gives what PEER_STATUS does, and may leave out `shards`. `records` gives the records of
-    some shards."""
+    """Answers monitors. `records` gives the records of some shards."""
 
-    def __init__(self, status: Callable[[], Mapping[str, Any]], records: Callable[[slice], list[ShardRecord]]) -> None:
+    def __init__(self, status: Callable[[], BriefStatus], records: Callable[[slice], list[ShardRecord]]) -> None:
         self._status = status
         self._records = records
         self._callers: dict[trio.CancelScope, None] = {}

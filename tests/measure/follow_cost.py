@@ -98,6 +98,7 @@ async def measure(folder: Path, pairs: int, seconds: float) -> list[tuple[Window
         await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=3))
         leader = next(peer for peer in await cluster.status() if peer["gid"] and peer.get("role") == "leader")
         directory = folder / leader["name"]
+        assert leader["pid"] is not None
         async with shardkv.connect(list(cluster.addresses(0).values())) as kv, trio.open_nursery() as nursery:
             load = Load(kv)
             nursery.start_soon(load.run)

@@ -44,7 +44,9 @@ from shardkv.client.api import make_group_client
 from shardkv.client.group_caller import GroupCaller, reply_array
 from shardkv.errors import KvError
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.peer.host import PeerHost, PeerSpec, create_peer
+from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import PeerStatus
 from shardkv.protocol import (
     OK_FIELDS,
     Code,
@@ -352,9 +354,7 @@ class Drive:
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
-    async def until(
-        self, holds: Callable[[dict[int, dict[str, Any]]], bool], alive: tuple[int, ...] = (0, 1, 2)
-    ) -> None:
+    async def until(self, holds: Callable[[dict[int, PeerStatus]], bool], alive: tuple[int, ...] = (0, 1, 2)) -> None:
         """Wait until the statuses of the peers that answer are so."""
         while True:
             for number in alive:
@@ -369,7 +369,7 @@ class Drive:
         """Who leads, once somebody does."""
         leader: list[int] = []
 
-        def holds(found: dict[int, dict[str, Any]]) -> bool:
+        def holds(found: dict[int, PeerStatus]) -> bool:
             leader[:] = [at for at, status in found.items() if status["role"] == "leader"]
             return bool(leader)
 
@@ -535,12 +535,10 @@ def check(root: Path, owed: dict[str, Any], setup: dict[str, Any]) -> list[str]:
     return found or list(_missing(spec.directory, owed, setup["numbers"]))
 
 
-async def _start(spec: PeerSpec) -> list[str]:
+async def _start(spec: PeerSettings) -> list[str]:
     """A start, up to "recovered"; what it had to repair."""
     events: list[dict[str, Any]] = []
-    host = PeerHost(spec, GroupMachine(SHARDS), events.append)
-    host.open()
-    host.close()
+    RaftReplica(spec, GroupMachine(SHARDS), events.append).close()
     told = [
         f"the start repaired what a power cut must not damage: {e['text']}" for e in events if e["event"] == "repaired"
     ]

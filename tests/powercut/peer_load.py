@@ -15,6 +15,7 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -24,7 +25,8 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import trio
 
-    from shardkv.peer.host import PeerHost, PeerSpec
+    from shardkv.peer.raft_replica import RaftReplica
+    from shardkv.peer.settings import PeerSettings
 
 
 GID = 1
@@ -62,9 +64,9 @@ def value_of(key: str, number: int) -> bytes:
     return b"%d " % number + rng.randbytes(length)
 
 
-def spec_of(directory: Path, peer: int, ports: list[int]) -> PeerSpec:
+def spec_of(directory: Path, peer: int, ports: list[int]) -> PeerSettings:
     """What the peer is told."""
-    from shardkv.peer.host import PeerSpec
+    from shardkv.peer.settings import PeerSettings
     from shardkv.raftlog.config import RaftConfig
     from shardkv.raftlog.limits import NodeLimits
 
@@ -73,17 +75,16 @@ def spec_of(directory: Path, peer: int, ports: list[int]) -> PeerSpec:
     )
     addresses = {at: ("127.0.0.1", port) for at, port in enumerate(ports)}
     incarnations = {at: 1000 + at for at in addresses}
-    return PeerSpec(
+    return PeerSettings(
         CLUSTER,
         GID,
         peer,
-        incarnations[peer],
         directory,
         addresses[peer],
         addresses,
         incarnations,
         shards=SHARDS,
-        limits=limits,
+        node_limits=limits,
         config=RaftConfig(append_bytes_max=APPEND_BYTES, window_bytes=2 * APPEND_BYTES),
     )
 
@@ -93,7 +94,7 @@ def main(plan: Plan) -> None:
     import trio
 
     from shardkv.machine.group_machine import GroupMachine
-    from shardkv.peer.host import PeerHost, create_peer
+    from shardkv.peer.raft_replica import RaftReplica, create_peer
     from shardkv.store.failpoints import FAILPOINTS
     from shardkv.tools.serve import SWITCH_INTERVAL_S
 
@@ -118,21 +119,23 @@ def main(plan: Plan) -> None:
         if name.endswith(".done"):
             place.set("mark", partial(mark, f"step {name.removesuffix('.done')}"))
     for _ in range(plan.lives):
-        host = PeerHost(spec, GroupMachine(SHARDS), on_event)
-        trio.run(_live, host)
-        mark(f"cuts {host.node.core.state.marks.get('truncate', 0)}")
+        replica = trio.run(_live, partial(RaftReplica, spec, GroupMachine(SHARDS), on_event))
+        mark(f"cuts {replica.node.core.state.marks.get('truncate', 0)}")
 
 
-async def _live(host: PeerHost) -> None:
+async def _live(make: Callable[[], RaftReplica]) -> RaftReplica:
     """From a start to SIGTERM."""
     import trio
+
+    from shardkv.peer.host import host
 
     stop = trio.Event()
     with trio.open_signal_receiver(signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_stop_when_told, signals, stop)
-            await host.run(stop)
+            await host(replica := make(), stop)
             nursery.cancel_scope.cancel()
+    return replica
 
 
 async def _stop_when_told(signals: Any, stop: trio.Event) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.peer.host import create_peer
+from shardkv.peer.raft_replica import create_peer
 from shardkv.protocol import Code, Method, Put, encode_command
 from shardkv.raftlog.messages import (
     AppendEntries,

@@ -10,7 +10,8 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.admin import WRITES_LOST, health
+from shardkv.peer.raft_replica import health
+from shardkv.peer.status import WRITES_LOST
 from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.invariants import InvariantBroken
 from shardkv.raftlog.limits import NodeLimits

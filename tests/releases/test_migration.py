@@ -105,7 +105,7 @@ def edit(file, old, new):
 def test_keys_and_configuration_are_migrated(cases, name):
     call("upgrade", "--dir", cases / name)
     assert on_disk(cases / name) == of_case(cases / name)
-    assert stored_level(cases / name, need_manifest(cases / name)) == LEVEL
+    assert stored_level(cases / name, need_manifest(cases / name)) == (LEVEL, ())
 
 
 def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
@@ -115,7 +115,8 @@ def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
         edit(file, f'"{file.stem}"', '"server-0-0"')
         edit(file, "level = 2", "level = 1")
         assert read_settings(file).directory == folder / "server-0-0"
-    assert stored_level(folder, need_manifest(folder)) == 1
+        shutil.rmtree(folder / file.stem)
+    assert stored_level(folder, need_manifest(folder)).level == 1
 
 
 @pytest.mark.parametrize("name", MOVES)
@@ -341,7 +342,7 @@ def test_data_elsewhere_is_not_passed_over_and_gets_its_place_named(cases, capsy
     assert advice in capsys.readouterr().err
     ssd.rename(cases / "old")
     own.rename(ssd)
-    assert stored_level(folder, need_manifest(folder)) == LEVEL
+    assert stored_level(folder, need_manifest(folder)) == (LEVEL, ())
 
 
 def test_links_stay_valid_and_are_named(cases):

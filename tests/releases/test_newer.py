@@ -10,7 +10,7 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
-from shardkv.peer.host import create_peer
+from shardkv.peer.raft_replica import create_peer
 from shardkv.raftlog.storage import LOG_TABLES, state_tables
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, Stamp, raise_stamp
@@ -50,7 +50,7 @@ def files(tmp_path, monkeypatch):
 @pytest.mark.parametrize("kind", ["log", "state"])
 @pytest.mark.parametrize("words", [*READS, "export new", "copy new", "repair new", "repair new --unsafe"])
 def test_inspect_refuses_a_peer_of_which_one_half_is_newer(files, kind, words):
-    create_peer(read_settings(files / f"{PEER}.toml").spec())
+    create_peer(read_settings(files / f"{PEER}.toml"))
     make_newer(files / PEER / kind, LOG_TABLES if kind == "log" else state_tables(GroupMachine().tables))
     before = contents(files)
     verb, *rest = words.split()

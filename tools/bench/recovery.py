@@ -182,7 +182,9 @@ async def catching_up(folder: Path, keys: int, rounds: int, tell: Tell) -> list[
                 for workload, count in missed:
                     await system.fill_keys(workload, 0, count)
                 seconds = await catch_up(system, victim)
-                by = "snapshot" if ((await cluster.peer(victim)) or {})["snapshots"] else "log"
+                status = await cluster.peer(victim)
+                assert status is not None, f"{victim} has caught up, and then does not answer"
+                by = "snapshot" if status["snapshots"] else "log"
                 found.append({"seconds": seconds, "mb_per_s": size / 1e6 / seconds})
                 tell(f"catch-up by {by}, {how}: {seconds:.2f} s")
             results.append({"kind": "catch-up", "how": how, "by": by, "bytes": size, "figures": over_rounds(found)})

@@ -10,11 +10,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 import trio
 
 from shardkv.compiled import version_text
+from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.bench.generator import BenchError, Play, play_jobs
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
@@ -126,11 +127,11 @@ class Look:
     """What the processes have used and counted so far."""
 
     used: dict[str, Usage]
-    statuses: dict[str, dict[str, Any]]
+    statuses: dict[str, PeerStatus]
 
-    def counted(self, key: str) -> int:
+    def counted(self, key: Literal["requests_sent", "messages_sent", "commits"]) -> int:
         """The sum of a counter over all peers."""
-        return sum(int(status.get(key, 0)) for status in self.statuses.values())
+        return sum(status[key] for status in self.statuses.values())
 
 
 class OurSystem:

@@ -97,8 +97,10 @@ class ShardkvSystem(System):
         """The leader in the highest term."""
         addresses = {member.name: self.cluster.address(member.name) for member in members}
         statuses = await peer_calls.peer_statuses(self.rpc, addresses, 0.3)
-        leading = [member for member in members if statuses.get(member.name, {}).get("role") == "leader"]
-        return max(leading, key=lambda member: int(statuses[member.name].get("term", 0)), default=None)
+        leading = [
+            member for member in members if member.name in statuses and statuses[member.name]["role"] == "leader"
+        ]
+        return max(leading, key=lambda member: statuses[member.name]["term"], default=None)
 
     async def ready(self) -> bool:
         """Whether all peers answer and have caught up, and each group has a leader that its peers follow. Raises

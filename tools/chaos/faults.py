@@ -29,7 +29,7 @@ from shardkv.client.in_flight import call_each
 from shardkv.config import shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import KvError, Maybe, Refused, Unavailable, leaves
-from shardkv.peer.admin import WAS_OLD
+from shardkv.peer.status import WAS_OLD, PeerStatus
 from shardkv.places import RUN_FOLDER
 from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
@@ -233,7 +233,7 @@ async def old_copy(arena: Arena, rng: Random) -> AsyncIterator[str]:
     yield name
 
 
-async def _status_when(arena: Arena, name: str, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+async def _status_when(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
     """The first status of a peer for which this holds. Raises `NotStruck` after `FILLED_S`."""
     with trio.move_on_after(FILLED_S):
         while (status := await own(arena).cluster.peer(name)) is None or not holds(status):

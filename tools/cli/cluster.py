@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from textwrap import wrap
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -27,6 +27,9 @@ from shardkv.tools.cli.common import (
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail
 from shardkv.tools.legacy.names import with_old_keys
+
+if TYPE_CHECKING:
+    from shardkv.tools.cluster.peer_calls import PeerRow
 
 WARN_DAYS = 30
 """So long before a certificate expires, `status` says so."""
@@ -222,28 +225,28 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     else:
         cluster, token, seeds = seeds_of(folder, connect)
         rows = run(lambda: cluster_status(cluster, token, seeds))
-    rows = [with_old_keys("status", row) for row in rows]
     leaders = group_leaders(rows)
-    for line in map(json.dumps, rows) if as_json else _lines(rows, leaders):
+    for line in (json.dumps(with_old_keys("status", dict(row))) for row in rows) if as_json else _lines(rows, leaders):
         click.echo(line)
     sys.exit(int(None in leaders.values() or any(_has_failed(row, rows) for row in rows)))
 
 
-def _has_failed(row: dict[str, Any], rows: list[dict[str, Any]]) -> bool:
+def _has_failed(row: PeerRow, rows: list[PeerRow]) -> bool:
     """Whether this peer makes the exit code 1."""
-    from shardkv.peer.admin import WRITES_LOST
+    from shardkv.peer.status import WRITES_LOST
 
-    return row["state"] in ("dead", "silent") or _too_old(row, rows) or row.get("health", "").startswith(WRITES_LOST)
+    writes_lost = "role" in row and row["health"].startswith(WRITES_LOST)
+    return row["state"] in ("dead", "silent") or _too_old(row, rows) or writes_lost
 
 
-def _too_old(row: dict[str, Any], rows: list[dict[str, Any]]) -> bool:
+def _too_old(row: PeerRow, rows: list[PeerRow]) -> bool:
     """Whether this peer's program does not offer the level of its group."""
-    return "level_max" in row and any(
-        one["gid"] == row["gid"] and one.get("level", 0) > row["level_max"] for one in rows
+    return "role" in row and any(
+        "role" in one and one["gid"] == row["gid"] and one["level"] > row["level_max"] for one in rows
     )
 
 
-def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterator[str]:
+def _lines(rows: list[PeerRow], leaders: dict[int, str | None]) -> Iterator[str]:
     """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
     yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
     for row in rows:
@@ -262,7 +265,7 @@ def _lines(rows: list[dict[str, Any]], leaders: dict[int, str | None]) -> Iterat
         yield f"{name}: {up}, {leader} leads" if leader else f"{name}: CANNOT SERVE, {up}"
 
 
-def _level_text(rows: list[dict[str, Any]]) -> str:
+def _level_text(rows: list[PeerRow]) -> str:
     """The cluster's level, and whether there is more to do."""
     from shardkv.tools.cluster.peer_calls import group_levels
 
@@ -272,17 +275,17 @@ def _level_text(rows: list[dict[str, Any]]) -> str:
     text = f"level: {levels[0]}"
     if others := [f"group {gid} at {level}" for gid, level in sorted(levels.items()) if level != levels[0]]:
         return f"{text}, but {', '.join(others)}: `shardkv upgrade` raises the groups that have joined, and a join the others"
-    offered = min(row.get("level_max", 0) for row in rows if row["state"] != "removed")
+    offered = min(row["level_max"] if "role" in row else 0 for row in rows if row["state"] != "removed")
     return f"{text}; all peers offer {offered}: see `shardkv upgrade --help`" if offered > levels[0] else text
 
 
-def _warnings(row: dict[str, Any]) -> Iterator[str]:
+def _warnings(row: PeerRow) -> Iterator[str]:
     """What is wrong with a peer, or will be soon."""
-    if row.get("health", "ok") != "ok":
+    if "role" in row and row["health"] != "ok":
         yield row["health"]
-    if row.get("denied"):
-        yield row["denied"]
-    if certificate := row.get("port", {}).get("certificate"):
+    if denied := row["denied"]:
+        yield denied
+    if "role" in row and (certificate := row["port"]["certificate"]):
         left_s = certificate["expires_s"] - time.time()
         if left_s < WARN_DAYS * 86400:
             when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(certificate["expires_s"]))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +19,7 @@ from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network
+from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -52,7 +51,7 @@ class Sample:
     `change` is the status of the controllers, None if they do not answer."""
 
     at: float
-    peers: list[dict[str, Any]]
+    peers: list[PeerRow]
     change: dict[str, Any] | None
 
 
@@ -102,7 +101,7 @@ def frame(before: Sample | None, now: Sample) -> Frame:
     seconds = now.at - before.at if before is not None else 0.0
     committed: dict[int, int] = {}
     for row in now.peers:
-        committed[row["gid"]] = max(committed.get(row["gid"], 0), row.get("commit") or 0)
+        committed[row["gid"]] = max(committed.get(row["gid"], 0), row["commit"] if "role" in row else 0)
     peers = [_peer(row, old.get(row["name"]), seconds, committed[row["gid"]]) for row in now.peers]
     gids = sorted({row["gid"] for row in now.peers})
     shown = {peer["name"]: peer for peer in peers}
@@ -110,32 +109,26 @@ def frame(before: Sample | None, now: Sample) -> Frame:
     return Frame(peers, groups, now.change)
 
 
-def _peer(row: dict[str, Any], old: dict[str, Any] | None, seconds: float, committed: int) -> dict[str, Any]:
+def _peer(row: PeerRow, old: PeerRow | None, seconds: float, committed: int) -> dict[str, Any]:
     shown = {name: row.get(name) for name in SHOWN}
-    if "applied" not in row:
+    if "role" not in row:
         return {**shown, "commit": None, "applied": None, "behind": None, "entries_per_s": None, "requests_per_s": None}
-    known = old if old is not None and old.get("boot") == row.get("boot") and "applied" in old else None
+    known = old if old is not None and "role" in old and old["boot"] == row["boot"] and seconds > 0 else None
     applied = row["applied"][1]
     return {
         **shown,
-        "commit": row.get("commit"),
+        "commit": row["commit"],
         "applied": applied,
         "behind": max(0, committed - applied),
-        "entries_per_s": None if known is None or seconds <= 0 else (applied - known["applied"][1]) / seconds,
-        "requests_per_s": _rate(row, known, "requests_sent", seconds),
+        "entries_per_s": None if known is None else (applied - known["applied"][1]) / seconds,
+        "requests_per_s": None if known is None else (row["requests_sent"] - known["requests_sent"]) / seconds,
     }
 
 
-def _rate(row: dict[str, Any], known: dict[str, Any] | None, name: str, seconds: float) -> float | None:
-    if known is None or seconds <= 0 or name not in row or name not in known:
-        return None
-    return float(row[name] - known[name]) / seconds
-
-
-def _group(gid: int, rows: list[dict[str, Any]], shown: dict[str, dict[str, Any]]) -> dict[str, Any]:
-    leaders = [row for row in rows if row.get("role") == "leader"]
+def _group(gid: int, rows: list[PeerRow], shown: dict[str, dict[str, Any]]) -> dict[str, Any]:
+    leaders = [row for row in rows if "role" in row and row["role"] == "leader"]
     leader = max(leaders, key=lambda row: row["term"], default=None)
-    table: Iterable[list[Any]] = leader.get("shards") or [] if leader is not None else []
+    table = leader["shards"] if leader is not None else []
     return {
         "gid": gid,
         "leader": leader["name"] if leader is not None else None,

@@ -63,10 +63,15 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
         if connect is not None or failure.exit_code != UNREACHABLE:
             raise
         with one_line_errors():
-            level, raised = stored_level(folder, need_manifest(folder)), False
+            (level, by_settings), raised = stored_level(folder, need_manifest(folder)), False
         if level < LEVEL:
             fail(f"the cluster must run to be upgraded: {failure.message}", UNREACHABLE)
         click.echo("shardkv: the cluster does not answer, so the level was read from its files", err=True)
+        if by_settings:
+            groups = ", ".join(f"group {gid}" for gid in by_settings)
+            click.echo(
+                f"shardkv: no data here shows it for {groups}, only settings: check with `shardkv status`", err=True
+            )
     return level, raised
 
 

@@ -20,10 +20,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import PeerStatus
 from shardkv.places import LOCK_FILE, PEER_PREFIX, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
@@ -32,10 +34,12 @@ from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.peer_calls import (
+    PeerRow,
     controller_client,
     group_levels,
     leader_among,
     network,
+    peer_row,
     peer_status,
     peer_statuses,
     shut_down,
@@ -55,7 +59,6 @@ from shardkv.tools.cluster.settings import (
     MAX_GROUP_PEERS,
     GroupSpec,
     Manifest,
-    PeerSettings,
     need_manifest,
     new_cluster_id,
     read_manifest,
@@ -291,24 +294,22 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def _create_data(self, manifest: Manifest, gid: int, level: int) -> None:
         """Create the directories of a group that has never run. If some exist, they are from an `up` that was killed."""
         from shardkv.ctrler.service import create_controller
-        from shardkv.peer.host import create_peer
+        from shardkv.peer.raft_replica import create_peer
 
         for peer in range(len(manifest.groups[gid].addresses)):
             settings = replace(manifest.settings(self.folder, gid, peer), level=level)
             if not (settings.directory / _last_made(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
-                (create_peer if gid else create_controller)(settings.spec())
+                (create_peer if gid else create_controller)(settings)
 
     def _first_level(self, manifest: Manifest, gid: int) -> int:
         """The level that a new group begins with. Its peers must agree, and an older program may have made some of them.
         A group that comes later is raised by the controllers when it joins."""
-        from shardkv.raftlog.storage import level_of
-        from shardkv.tools.inspect.directory import open_peer
+        from shardkv.tools.cluster.stored_level import stamped_level
 
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
             if (self.folder / name / _last_made(manifest, name)).exists():
-                with open_peer(self.folder / name) as peer:
-                    return level_of(max(stamp.version for stamp in peer.stamps.values()))
+                return stamped_level(self.folder / name)
         return FIRST_LEVEL if manifest.published else LEVEL
 
     # --- the whole cluster -------------------------------------------------------------------------------------------
@@ -438,7 +439,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def _short_of_space(self, rpc: RpcClient) -> str:
         """The peers that accept no puts because their disks are full, as the end of a sentence. "" if there are none."""
         statuses = await peer_statuses(rpc, self.addresses())
-        short = [name for name, status in statuses.items() if status.get("no_space")]
+        short = [name for name, status in statuses.items() if status["no_space"]]
         return f", low on space: {', '.join(short)}" if short else ""
 
     async def down(self) -> list[str]:
@@ -487,9 +488,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if left:
             raise ProcessError(f"still there {END_S:.0f} s after kill -9: {', '.join(sorted(left))}")
 
-    async def status(self) -> list[dict[str, Any]]:
-        """The state of every peer: name, gid, peer, address, state (running, paused, dead, silent or removed), pid,
-        denied (why a handshake failed, or None). If the peer answers, also the keys of PEER_STATUS (`shardkv.peer.admin`)."""
+    async def status(self) -> list[PeerRow]:
+        """The state of every peer."""
         manifest = self.manifest
         addresses = self.addresses()
         paused = {name for name in addresses if manifest.local and self.process(name).is_paused()}
@@ -500,12 +500,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         found = []
         for name, address in addresses.items():
             gid, peer = self._numbers(name)
-            pid = self.process(name).pid() if manifest.local else None
-            state = "running" if name in answers else "paused" if name in paused else "silent"
-            if manifest.local and pid is None:
-                state = "dead" if manifest.groups[gid].active else "removed"
-            own = {"name": name, "gid": gid, "peer": peer, "address": address, "state": state, "pid": pid}
-            found.append({**answers.get(name, {}), **own, "denied": denied.get(name)})
+            row = peer_row(gid, peer, address, answers.get(name), denied.get(name))
+            if manifest.local:
+                row["pid"] = self.process(name).pid()
+                if row["pid"] is None:
+                    row["state"] = "dead" if manifest.groups[gid].active else "removed"
+                elif name in paused:
+                    row["state"] = "paused"
+            found.append(row)
         return found
 
     def deaths(self) -> list[str]:
@@ -529,7 +531,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """What the peers found damaged on their disks, one line each."""
         found = []
         for peer in await self.status():
-            name, scrubbed = peer["name"], peer.get("scrub", {}).get("found", 0)
+            name, scrubbed = peer["name"], peer["scrub"]["found"] if "scrub" in peer else 0
             events = self.process(name).events(0)
             found += [f"{name} had to repair its disk: {e.get('text')}" for e in events if e.get("event") == "repaired"]
             if scrubbed:
@@ -657,7 +659,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             write_manifest(self.folder, manifest.with_group(gid, replace(manifest.groups[gid], active=False)))
             await self._end(self.running(gid))
 
-    async def peer(self, name: str) -> dict[str, Any] | None:
+    async def peer(self, name: str) -> PeerStatus | None:
         """The state of one peer. None if it does not answer."""
         async with network(self.manifest.cluster, self.manifest.token) as rpc:
             return await peer_status(rpc, self.address(name))

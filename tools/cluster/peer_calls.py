@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict, final
 
 import trio
 
 from shardkv.errors import Refused
+from shardkv.peer.status import PeerStatus, decode_status
 from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, Untrusted
@@ -28,8 +29,54 @@ TOKEN_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
 PROBE_S = 0.5
 """How long a peer may take to report its state."""
-BEFORE_LEVELS = {"version": "0.1.0", "level": 1, "level_max": 1}
-"""What is true of a peer that does not tell these."""
+
+
+class _Seen(TypedDict):
+    """What is known of a peer without its answer."""
+
+    name: str
+    gid: int
+    peer: int
+    address: str
+    state: str
+    """running, paused, dead, silent or removed."""
+    pid: int | None
+    denied: str | None
+    """Why the handshake has failed."""
+
+
+@final
+class SilentRow(_Seen):
+    """A peer that has not answered."""
+
+
+@final
+class AnsweredRow(_Seen, PeerStatus):
+    """A peer with its answer."""
+
+
+PeerRow = SilentRow | AnsweredRow
+"""One peer in the status of a cluster. It has answered if it has a `role`."""
+
+
+def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denied: str | None) -> PeerRow:
+    """The row of a peer whose process is not known: it is running or silent."""
+    name, state = peer_name(gid, peer), "silent" if status is None else "running"
+    seen: SilentRow = {
+        "name": name,
+        "gid": gid,
+        "peer": peer,
+        "address": address,
+        "state": state,
+        "pid": None,
+        "denied": denied,
+    }
+    return seen if status is None else AnsweredRow({**status, **seen})
+
+
+def running(rows: Iterable[PeerRow]) -> list[AnsweredRow]:
+    """The rows of the peers that run and answer."""
+    return [row for row in rows if "role" in row and row["state"] == "running"]
 
 
 @asynccontextmanager
@@ -58,16 +105,15 @@ async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float) -
     return body
 
 
-async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) -> dict[str, Any] | None:
-    """The state of a peer, with the keys of PEER_STATUS. None if it does not answer, or refuses the token."""
+async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) -> PeerStatus | None:
+    """The state of a peer. None if it does not answer, or refuses the token."""
     with suppress(CallFailed):
         return await _status(rpc, address, timeout_s)
     return None
 
 
-async def _status(rpc: RpcClient, address: str, timeout_s: float) -> dict[str, Any] | None:
-    status = await _ask(rpc, address, Method.PEER_STATUS, timeout_s)
-    return {**BEFORE_LEVELS, **status} if isinstance(status, dict) else None
+async def _status(rpc: RpcClient, address: str, timeout_s: float) -> PeerStatus | None:
+    return decode_status(await _ask(rpc, address, Method.PEER_STATUS, timeout_s))
 
 
 async def wait_until_known(token: Token, addresses: Iterable[str]) -> None:
@@ -106,10 +152,10 @@ async def controllers_at(
 
 async def peer_statuses(
     rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S, denied: dict[str, str] | None = None
-) -> dict[str, dict[str, Any]]:
+) -> dict[str, PeerStatus]:
     """The state of each peer that answers, by name. If the token or a peer's certificate is not accepted, the reason is
     put into `denied`. Raises `Denied` if that happens and no peer answers."""
-    found: dict[str, dict[str, Any]] = {}
+    found: dict[str, PeerStatus] = {}
     reasons = {} if denied is None else denied
 
     async def ask(name: str, address: str) -> None:
@@ -129,9 +175,9 @@ async def peer_statuses(
     return {name: found[name] for name in addresses if name in found}
 
 
-async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequence[str]) -> list[dict[str, Any]]:
-    """How all peers of a cluster are, of which some listen at these addresses: the rows of `LocalCluster.status`. Raises
-    `Unavailable` if the controllers do not answer."""
+async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequence[str]) -> list[PeerRow]:
+    """How all peers of a cluster are, of which some listen at these addresses. Raises `Unavailable` if the
+    controllers do not answer."""
     controllers = await controllers_at(cluster, token, addresses, all_of_them=True)
     async with network(cluster, token) as rpc:
         routing = await controller_client(rpc, controllers).routing(deadline_s=CONTROLLERS_S)
@@ -139,42 +185,41 @@ async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequenc
         named = {peer_name(gid, peer): at for gid, there in groups.items() for peer, at in enumerate(there)}
         denied: dict[str, str] = {}
         answers = await peer_statuses(rpc, named, 1.0, denied)
-    rows = []
-    for gid, there in sorted(groups.items()):
-        for peer, address in enumerate(there):
-            name = peer_name(gid, peer)
-            state = "running" if name in answers else "silent"
-            own = {"name": name, "gid": gid, "peer": peer, "address": address, "state": state, "pid": None}
-            rows.append({**answers.get(name, {}), **own, "denied": denied.get(name)})
-    return rows
+    return [
+        peer_row(gid, peer, address, answers.get(peer_name(gid, peer)), denied.get(peer_name(gid, peer)))
+        for gid, there in sorted(groups.items())
+        for peer, address in enumerate(there)
+    ]
 
 
-def group_leaders(rows: Sequence[Mapping[str, Any]]) -> dict[int, str | None]:
+def group_leaders(rows: Sequence[PeerRow]) -> dict[int, str | None]:
     """The leader of each group, from the rows of a cluster's status. None if the group cannot serve, because it has
     no leader or too few peers."""
     found: dict[int, str | None] = {}
     for gid in sorted({row["gid"] for row in rows if row["state"] != "removed"}):
         group = [row for row in rows if row["gid"] == gid]
-        answering = [row for row in group if row["state"] == "running"]
+        answering = running(group)
         leaders = [row for row in answering if row["role"] == "leader"]
-        leader = max(leaders, key=lambda row: int(row["term"]), default=None)
-        found[gid] = None if leader is None or 2 * len(answering) <= len(group) else str(leader["name"])
+        leader = max(leaders, key=lambda row: row["term"], default=None)
+        found[gid] = None if leader is None or 2 * len(answering) <= len(group) else leader["name"]
     return found
 
 
-def group_levels(rows: Sequence[Mapping[str, Any]]) -> dict[int, int]:
+def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
     """The level of each group of which a peer answers, from the rows of a cluster's status. That of group 0 is the
     cluster's."""
-    running = [row for row in rows if row["state"] == "running"]
-    return {gid: max(row["level"] for row in running if row["gid"] == gid) for gid in {row["gid"] for row in running}}
+    answering = running(rows)
+    return {
+        gid: max(row["level"] for row in answering if row["gid"] == gid) for gid in {row["gid"] for row in answering}
+    }
 
 
 async def leader_among(rpc: RpcClient, addresses: Mapping[str, str]) -> str | None:
     """The name of a group's leader, as its peers report it. Peers that answer at another peer's address do not count."""
     statuses = await peer_statuses(rpc, addresses)
-    leading = {n: status for n, status in statuses.items() if (status.get("role"), status.get("name")) == ("leader", n)}
+    leading = {n: status for n, status in statuses.items() if (status["role"], status["name"]) == ("leader", n)}
     # If two peers think that they lead, the one with the later term does.
-    return max(leading, key=lambda name: int(leading[name].get("term", 0)), default=None)
+    return max(leading, key=lambda name: leading[name]["term"], default=None)
 
 
 async def failpoints(rpc: RpcClient, address: str, specs: Sequence[str], timeout_s: float = 2.0) -> list[list[Any]]:

@@ -24,6 +24,7 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import Refused
+from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
@@ -34,7 +35,6 @@ from shardkv.tools.cluster.peer_calls import admit_replacement, leader_among, ne
 from shardkv.tools.cluster.settings import (
     MAX_INCARNATION,
     Manifest,
-    PeerSettings,
     read_manifest,
     read_settings,
     settings_text,
@@ -61,7 +61,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
         manifest = read_manifest(cluster.folder)
         local = manifest is not None and manifest.local
         settings = cluster.settings(name) if local else _settings_there(cluster.folder, name)
-        if (settings.gid, settings.store) == (0, "kvsrv"):
+        if settings.is_kvsrv:
             raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
         if manifest is not None and local and not manifest.groups[settings.gid].created:
             raise ClusterError(f"{name} is not made yet: run `shardkv up`")
@@ -128,7 +128,7 @@ async def _agreed(
 
 def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
     from shardkv.ctrler.service import create_controller
-    from shardkv.peer.host import create_peer
+    from shardkv.peer.raft_replica import create_peer
 
     folder, gid = cluster.folder, settings.gid
     _set_aside(settings.directory)
@@ -140,7 +140,7 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
         manifest.write_settings(folder, gid, cluster.routes)
     else:
         write_durably(settings_file(folder, settings.name), settings_text(settings, folder))
-    (create_peer if gid else create_controller)(settings.spec(), recover_to=at)
+    (create_peer if gid else create_controller)(settings, recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")
 
 

@@ -22,9 +22,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from shardkv.peer.first_format import WORK, is_old_peer, is_old_settings, way_on
+from shardkv.peer.settings import PeerSettings
 from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
@@ -35,10 +35,6 @@ from shardkv.tools.cluster.toml_file import (
     toml_text,
     write_durably,
 )
-
-if TYPE_CHECKING:
-    from shardkv.peer.host import PeerSpec
-
 
 FORMAT = 1
 """Of `cluster.toml`, and of a peer's file without a level."""
@@ -55,66 +51,6 @@ MAX_INCARNATION = (1 << 63) - 1
 
 
 # --- the file of a peer ----------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class PeerSettings:
-    """The contents of a peer's file. `directory` is absolute."""
-
-    cluster: bytes
-    gid: int
-    peer: int
-    directory: Path
-    listen: Address
-    peers: Mapping[int, Address]
-    incarnations: Mapping[int, int]
-    controllers: tuple[str, ...]
-    store: str = "kvraft"
-    shards: int = 12
-    cert: Path | None = None
-    key: Path | None = None
-    metrics: Address | None = None
-    redis: Address | None = None
-    limits: Mapping[str, int] = field(default_factory=dict)
-    lease_reads: bool = False
-    routes: Mapping[str, str] = field(default_factory=dict)
-    keep_exports: int = 0
-    level: int = field(default=LEVEL, kw_only=True)
-    secret: Token = field(kw_only=True)
-    admin: bytes = field(kw_only=True)
-
-    @property
-    def name(self) -> str:
-        """`server-<gid>-<peer>`."""
-        return peer_name(self.gid, self.peer)
-
-    def spec(self) -> PeerSpec:
-        """The same for `shardkv.peer.host`, which runs the peer, but without its certificate."""
-        from shardkv.peer.host import PeerSpec  # slow to load, and only needed to run a peer
-        from shardkv.raftlog.net.tcp_server import ServerLimits
-
-        return PeerSpec(
-            cluster=self.cluster,
-            gid=self.gid,
-            peer=self.peer,
-            incarnation=self.incarnations[self.peer],
-            directory=self.directory,
-            listen=self.listen,
-            peers=self.peers,
-            incarnations=self.incarnations,
-            shards=self.shards,
-            controllers=self.controllers,
-            store=self.store,
-            lease_reads=self.lease_reads,
-            routes=self.routes,
-            keep_exports=self.keep_exports,
-            secret=self.secret,
-            admins=(self.admin,),
-            metrics=self.metrics,
-            redis=self.redis,
-            port=ServerLimits(**self.limits),
-            level=self.level,
-        )
 
 
 def _read_file(path: Path, newest: int) -> TomlTable:
@@ -188,23 +124,24 @@ def _limits(found: TomlTable) -> dict[str, int]:
 def _check(settings: PeerSettings, found: TomlTable) -> None:
     """Raises `SettingsError` if the settings do not fit together."""
     host = settings.listen[0]
-    if settings.cert is None and (settings.key or settings.secret.ca):
+    if settings.cert is None and (settings.key or settings.ca):
         raise found.wrong("cert", "is missing: `key` and `ca` need it")
-    if settings.cert is None and settings.secret.encrypt is not False and not is_loopback(host):
+    if settings.cert is None and settings.encrypt is not False and not is_loopback(host):
         raise found.wrong("listen", f"other machines can reach {host}: this needs a certificate (`shardkv init`)")
     if settings.redis is not None:
         if settings.gid == 0:
             raise found.wrong(
                 "redis", "the controllers do not answer Redis' clients, only the peers of shard groups do"
             )
-        if settings.secret.encrypt is not False and not is_loopback(settings.redis[0]):
+        if settings.encrypt is not False and not is_loopback(settings.redis[0]):
             raise found.wrong("redis", f"other machines can reach {settings.redis[0]}, and this port is not encrypted")
 
 
 def settings_text(settings: PeerSettings, base: Path) -> str:
     """The text of a peer's file that will be stored in the folder `base`."""
+    assert settings.secret is not None, "a file always has a secret"
     own = settings.peers[settings.peer]
-    tls = {"cert": settings.cert, "key": settings.key, "ca": settings.secret.ca}
+    tls = {"cert": settings.cert, "key": settings.key, "ca": settings.ca}
     return toml_text(
         {
             **(

@@ -16,6 +16,7 @@ from random import SystemRandom
 import trio
 
 from shardkv.client.api import find_token
+from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -60,7 +61,7 @@ class RunsMachine(LocalCluster):
         for peer in range(len(manifest.groups[gid].addresses)):
             settings = replace(manifest.settings(self.folder, gid, peer), level=level)
             if not (settings.directory / "log").exists():
-                create_machine_peer(settings.spec(), self.machine)
+                create_machine_peer(settings, self.machine)
 
     async def _publish(self, rpc: RpcClient, manifest: Manifest) -> None:
         """There is no configuration."""
@@ -68,7 +69,7 @@ class RunsMachine(LocalCluster):
 
 async def equal_states(rpc: RpcClient, addresses: Mapping[str, str], limit_s: float = EQUAL_S) -> str:
     """Wait until all peers have applied the same commands, and compare their state hashes. Returns what is wrong, or ""."""
-    statuses: dict[str, dict[str, object]] = {}
+    statuses: dict[str, PeerStatus] = {}
     with trio.move_on_after(limit_s):
         while True:
             statuses = await peer_statuses(rpc, addresses, 1.0)

@@ -13,11 +13,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from shardkv.machine.kv_machine import ShardStatus, VersionedMachine
-from shardkv.peer.host import Event, PeerHost, PeerSpec, create_peer
+from shardkv.peer.host import host
+from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.replica import Event
+from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Code, error
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
 from shardkv.store.engine import ReadTxn, WriteTxn
-from shardkv.tools.cluster.settings import PeerSettings
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.serve import main as serve_main
 
@@ -98,7 +100,7 @@ def machine_of(name: str) -> Machine:
     return found
 
 
-def create_machine_peer(spec: PeerSpec, machine: Machine, *, forming: bool = False) -> None:
+def create_machine_peer(spec: PeerSettings, machine: Machine, *, forming: bool = False) -> None:
     """Create the directory of a peer; see `create_peer`."""
     create_peer(spec, HostedMachine(machine()), forming=forming)
 
@@ -108,13 +110,13 @@ def main(arguments: list[str]) -> int:
     name, *words = arguments
     machine = machine_of(name)
 
-    async def run(spec: PeerSpec, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
-        await PeerHost(spec, HostedMachine(machine()), on_event).run(stop)
+    async def run(spec: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
+        await host(RaftReplica(spec, HostedMachine(machine()), on_event), stop)
 
-    def host(settings: PeerSettings) -> Any:
+    def kind(settings: PeerSettings) -> Any:
         return run, lambda spec: create_machine_peer(spec, machine, forming=True)
 
-    return serve_main(words, host)
+    return serve_main(words, kind)
 
 
 if __name__ == "__main__":

@@ -15,15 +15,13 @@ from shardkv.ctrler.service import create_controller
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.machine.versioned import Contents, encode_row
-from shardkv.peer.host import create_peer
+from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import EMPTY_SUMMARY, Code, Install
 from shardkv.raftlog import storage
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import ClusterError, Tell
-from shardkv.tools.cluster.settings import (
-    Manifest,
-    PeerSettings,
-)
+from shardkv.tools.cluster.settings import Manifest
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.verify import verify_peer
 from shardkv.tools.migration.old_cluster import OldCluster
@@ -42,18 +40,20 @@ class _NewPeer:
     """Creates a peer, and fills its state as if a snapshot had brought it."""
 
     def __init__(self, stack: ExitStack, settings: PeerSettings) -> None:
-        self._spec = spec = settings.spec()
-        (create_peer if spec.gid else create_controller)(spec)
-        self._machine: VersionedMachine = GroupMachine(spec.shards) if spec.gid else KvMachine()
-        self._kvsrv = (spec.gid, spec.store) == (0, "kvsrv")
+        self._settings = settings
+        (create_peer if settings.gid else create_controller)(settings)
+        self._machine: VersionedMachine = GroupMachine(settings.shards) if settings.gid else KvMachine()
+        self._kvsrv = settings.is_kvsrv
         tables = kvsrv_tables(self._machine) if self._kvsrv else storage.state_tables(self._machine.tables)
-        engine = stack.enter_context(closing(LmdbEngine.open(spec.directory / "state", tables, spec.stamp("state"))))
+        engine = stack.enter_context(
+            closing(LmdbEngine.open(settings.directory / "state", tables, settings.stamp("state")))
+        )
         self._state = engine if self._kvsrv else storage.SlotEngine(engine, self._machine.tables, 0)
 
     def serve(self, config: ShardConfig) -> None:
         """Give it the shards that its group owns, empty."""
         with self._state.write() as txn:
-            for shard in config.shards_of(self._spec.gid):
+            for shard in config.shards_of(self._settings.gid):
                 reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), 0)
                 assert reply == [Code.OK], reply
 
@@ -71,13 +71,13 @@ class _NewPeer:
         """Compact the log. If it began at entry 1, a peer that loses its state would build an empty one from it."""
         if self._kvsrv:
             return
-        spec = self._spec
-        with closing(LmdbEngine.open(spec.directory / "log", storage.LOG_TABLES, spec.stamp("log"))) as log:
+        settings = self._settings
+        with closing(LmdbEngine.open(settings.directory / "log", storage.LOG_TABLES, settings.stamp("log"))) as log:
             with log.write() as txn:
                 *_, last = storage.read_entries(txn)
-                storage.write_reset(txn, last.id, spec.membership)
+                storage.write_reset(txn, last.id, settings.membership)
         with self._state.write() as txn:
-            storage.write_applied(txn, last.id, spec.membership, self._machine.state_hash(txn))
+            storage.write_applied(txn, last.id, settings.membership, self._machine.state_hash(txn))
 
 
 def _controller_rows(manifest: Manifest, history: list[PastConfig]) -> list[Row]:

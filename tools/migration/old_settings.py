@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file, split_name
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.tools.cluster.processes import free_ports
@@ -16,7 +17,6 @@ from shardkv.tools.cluster.settings import (
     STORES,
     GroupSpec,
     Manifest,
-    PeerSettings,
     new_cluster_id,
     new_token,
     operators_token,
@@ -143,6 +143,6 @@ def peer_settings(manifest: Manifest, folder: Path, gid: int, peer: int) -> Peer
         lease_reads=old.boolean("lease_reads", False),
         keep_exports=_keep_exports(old, 0),
     )
-    if settings.cert is None and not is_loopback(settings.listen[0]):
+    if settings.cert is None and settings.secret is not None and not is_loopback(settings.listen[0]):
         return replace(settings, secret=replace(settings.secret, encrypt=False))
     return settings

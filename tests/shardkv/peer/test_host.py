@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.peer.host import FATAL_EXIT
+from shardkv.peer.replica import FATAL_EXIT
 
-DIE = "import time; from shardkv.peer.host import die; die('server-1-0', {on_event}, OSError('the disk hangs'))"
+DIE = "import time; from shardkv.peer.replica import die; die('server-1-0', {on_event}, OSError('the disk hangs'))"
 
 
 @pytest.mark.parametrize("on_event", ["lambda event: None", "lambda event: time.sleep(60)", "lambda event: 1 / 0"])

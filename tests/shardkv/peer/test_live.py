@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
-from shardkv.peer.host import DAMAGED_MAX, run_hosts
+from shardkv.peer.raft_replica import DAMAGED_MAX, run_replicas
 from shardkv.store.engine import StoreError
 
 
-class Host:
+class Replica:
     """Ends for damage as often as it is told to."""
 
     def __init__(self, times: int, starts: list[str]) -> None:
@@ -17,7 +17,6 @@ class Host:
         self.starts = starts
         self.damage = ""
         self.shrink = trio.Event()
-        self.shrink_from = 0.0
 
     async def run(self) -> None:
         self.damage = f"damage {len(self.starts)}" if len(self.starts) <= self.times else ""
@@ -26,15 +25,15 @@ class Host:
 async def lived(times: int) -> list[str]:
     starts: list[str] = []
 
-    def make(damage: str) -> Host:
+    def make(damage: str = "") -> Replica:
         starts.append(damage)
-        return Host(times, starts)
+        return Replica(times, starts)
 
-    await run_hosts(make, Host.run)  # type: ignore[arg-type]  # all that it needs of a host
+    await run_replicas(make, Replica.run)  # type: ignore[arg-type]  # all that it needs of a replica
     return starts
 
 
-async def test_each_host_is_told_what_the_one_before_found() -> None:
+async def test_each_replica_is_told_what_the_one_before_found() -> None:
     assert await lived(0) == [""]
     assert await lived(2) == ["", "damage 1", "damage 2"]
 
@@ -45,16 +44,18 @@ async def test_a_state_that_is_damaged_again_and_again_ends_the_peer() -> None:
 
 
 async def test_after_one_that_ends_for_a_shrinking_another_goes_on_and_does_not_ask_for_one_soon() -> None:
-    hosts: list[Host] = []
+    replicas: list[Replica] = []
 
-    def make(damage: str) -> Host:
-        assert not damage
-        hosts.append(Host(0, [""]))
-        return hosts[-1]
+    not_before: list[float] = []
 
-    async def run(host: Host) -> None:
-        if len(hosts) == 1:
-            host.shrink.set()
+    def make(shrink_from: float = float("-inf")) -> Replica:
+        not_before.append(shrink_from)
+        replicas.append(Replica(0, [""]))
+        return replicas[-1]
 
-    await run_hosts(make, run)  # type: ignore[arg-type]
-    assert [host.shrink_from > trio.current_time() for host in hosts] == [False, True]
+    async def run(replica: Replica) -> None:
+        if len(replicas) == 1:
+            replica.shrink.set()
+
+    await run_replicas(make, run)  # type: ignore[arg-type]
+    assert [at > trio.current_time() for at in not_before] == [False, True]

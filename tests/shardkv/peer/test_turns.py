@@ -10,7 +10,9 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.host import PeerHost, PeerSpec, create_peer
+from shardkv.peer.host import host
+from shardkv.peer.raft_replica import RaftReplica, create_peer
+from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Code, Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
@@ -53,13 +55,12 @@ class Died(Exception):
     """In the middle of an entry."""
 
 
-def spec_of(folder: Path) -> PeerSpec:
+def spec_of(folder: Path) -> PeerSettings:
     address = ("127.0.0.1", free_ports(1)[0])
-    return PeerSpec(
+    return PeerSettings(
         cluster=b"c" * 16,
         gid=1,
         peer=0,
-        incarnation=1,
         directory=folder / "peer",
         listen=address,
         peers={0: address},
@@ -67,9 +68,9 @@ def spec_of(folder: Path) -> PeerSpec:
     )
 
 
-async def leads(host: PeerHost) -> None:
+async def leads(replica: RaftReplica) -> None:
     with trio.fail_after(20):
-        while not (hasattr(host, "node") and host.node.is_leader() and host.rsm.applied.index):
+        while not (replica.node.is_leader() and replica.rsm.applied.index):
             await trio.sleep(0.01)
 
 
@@ -88,35 +89,35 @@ async def test_after_a_turn_that_raised_there_is_no_other_and_nothing_is_flushed
             raise Died
         return apply(self, op, at)
 
-    host = PeerHost(spec, KvMachine(), lambda event: None)
+    replica = RaftReplica(spec, KvMachine(), lambda event: None)
     with pytest.RaisesGroup(Died, flatten_subgroups=True):
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(host.run, trio.Event())
-            await leads(host)
+            nursery.start_soon(host, replica, trio.Event())
+            await leads(replica)
             monkeypatch.setattr(Sessions, "apply", dies)
-            node = host.node
+            node = replica.node
             for key in (b"first", b"second"):
                 node.submit(put(key), lambda outcome: None)
             turn = node.at_once(node.deliver)
             while node.failure is None:
                 turn([])
                 await trio.lowlevel.checkpoint()  # a slow disk's commit is done by another thread, which tells the loop
-            before = host.rsm.applied
+            before = replica.rsm.applied
             node.submit(put(b"third"), lambda outcome: None)
             node.maintenance.due = node.clock() - 1  # it would be time to flush
             turn([])
-            assert host.rsm.applied == before and host.rsm.flushing is None
+            assert replica.rsm.applied == before and replica.rsm.flushing is None
             with trio.move_on_after(0.05, shield=True):
                 await node.maintenance.all_flushed()
-            assert host.rsm.flushing is None
+            assert replica.rsm.flushing is None
             await trio.sleep_forever()
 
-    host.close()
+    replica.close()
     monkeypatch.undo()
-    again = PeerHost(spec, KvMachine(), lambda event: None)
+    again = RaftReplica(spec, KvMachine(), lambda event: None)
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(again.run, stop)
+        nursery.start_soon(host, again, stop)
         await leads(again)
         for key in (b"first", b"second"):
             with trio.fail_after(

@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.peer.admin import WRITES_LOST
+from shardkv.peer.status import WRITES_LOST
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.cluster import _lines
 from shardkv.tools.cli.common import one_line_errors, printable, text_fields
@@ -309,8 +309,15 @@ def test_bytes_in_a_line(data: bytes, shown: str) -> None:
 
 def row(gid: int, peer: int, role: str = "", **more: object) -> dict[str, Any]:
     state = "running" if role else "dead"
-    own = {"name": f"server-{gid}-{peer}", "gid": gid, "state": state, "address": "127.0.0.1:20101", **more}
-    own |= {"version": "0.2.0", "level": 2, "level_max": 2} if role else {}
+    own = {
+        "name": f"server-{gid}-{peer}",
+        "gid": gid,
+        "state": state,
+        "address": "127.0.0.1:20101",
+        "denied": None,
+        **more,
+    }
+    own |= {"version": "0.2.0", "level": 2, "level_max": 2, "port": {"certificate": None}} if role else {}
     return {**own, "role": role, "term": 12, "applied": [12, 1_234_567], "health": "ok"} if role else own
 
 

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-import shardkv.peer.host
+import shardkv.peer.raft_replica
+from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, UpReport, WrongCall
@@ -149,16 +150,16 @@ def test_a_first_up_that_was_killed_is_finished_by_the_next(
 ) -> None:
     cluster = LocalCluster(tmp_path / "data")
     made: list[str] = []
-    create = shardkv.peer.host.create_peer
+    create = shardkv.peer.raft_replica.create_peer
 
-    def create_some(spec: shardkv.peer.host.PeerSpec, *machine: object, **options: object) -> None:
+    def create_some(spec: PeerSettings, *machine: object, **options: object) -> None:
         if len(made) == survivors:
             raise Killed
         made.append(spec.name)
         create(spec, *machine, **options)  # type: ignore[arg-type]
 
     with monkeypatch.context() as patch:
-        patch.setattr("shardkv.peer.host.create_peer", create_some)
+        patch.setattr("shardkv.peer.raft_replica.create_peer", create_some)
         patch.setattr("shardkv.ctrler.service.create_peer", create_some)
         with cluster.locked(), pytest.raises(Killed):
             cluster.prepare(SMALL)
@@ -210,7 +211,7 @@ def test_a_peer_that_exists_is_not_bootstrapped_again(tmp_path: Path) -> None:
     with cluster.locked():
         made = cluster.prepare(SMALL)
     with pytest.raises(StoreError):
-        shardkv.peer.host.create_peer(made.settings(cluster.folder, 1, 0).spec())
+        shardkv.peer.raft_replica.create_peer(made.settings(cluster.folder, 1, 0))
 
 
 def test_data_without_its_manifest_is_left_alone(tmp_path: Path) -> None:

@@ -8,10 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv.config import MAX_SERVERS, MAX_SHARDS
+from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.tools.cluster import settings as module
-from shardkv.tools.cluster.settings import PeerSettings, read_settings, settings_text
+from shardkv.tools.cluster.settings import read_settings, settings_text
 from shardkv.tools.cluster.toml_file import SettingsError, toml_text
 
 PEERS = {0: ("127.0.0.1", 20101), 1: ("127.0.0.1", 20102)}
@@ -78,7 +79,7 @@ def test_routes_are_kept_and_only_change_what_is_dialled(settings: PeerSettings,
     path = tmp_path / "peer.toml"
     path.write_text(settings_text(routed, tmp_path.resolve()), encoding="utf-8")
     assert read_settings(path) == routed
-    spec = read_settings(path).spec()
+    spec = read_settings(path)
     assert spec.dialled() == {0: PEERS[0], 1: ("127.0.0.1", 40001)}
     assert (spec.peers, spec.address_of(1)) == (PEERS, "127.0.0.1:20102")
 
@@ -97,20 +98,19 @@ def test_the_port_for_redis_is_kept(settings: PeerSettings, tmp_path: Path) -> N
     path = tmp_path / "redis.toml"
     path.write_text(settings_text(other, tmp_path.resolve()), encoding="utf-8")
     assert read_settings(path) == other
-    assert read_settings(path).spec().redis == ("127.0.0.1", 6379)
+    assert read_settings(path).redis == ("127.0.0.1", 6379)
 
 
 def test_lease_reads_are_only_for_who_asks(settings: PeerSettings, file: Path, tmp_path: Path) -> None:
-    assert "lease_reads" not in file.read_text(encoding="utf-8") and not read_settings(file).spec().lease_reads
+    assert "lease_reads" not in file.read_text(encoding="utf-8") and not read_settings(file).lease_reads
     path = tmp_path / "peer.toml"
     path.write_text(settings_text(replace(settings, lease_reads=True), tmp_path.resolve()), encoding="utf-8")
-    assert read_settings(path).spec().lease_reads
+    assert read_settings(path).lease_reads
 
 
-def test_the_spec_says_the_same(settings: PeerSettings) -> None:
-    spec = settings.spec()
-    assert (spec.incarnation, spec.name, spec.listen) == (11, "server-1-0", PEERS[0])
-    assert (spec.peers, spec.controllers) == (PEERS, ("127.0.0.1:20001",))
+def test_the_settings_know_who_the_peer_is(settings: PeerSettings) -> None:
+    assert (settings.incarnation, settings.name, settings.is_kvsrv) == (11, "server-1-0", False)
+    assert [replace(settings, gid=gid, store="kvsrv").is_kvsrv for gid in (0, 1)] == [True, False]
 
 
 MISTAKES = {

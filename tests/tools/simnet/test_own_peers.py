@@ -17,11 +17,12 @@ from shardkv.ctrler.service import run_controller
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer import host as peer_host
+from shardkv.peer import raft_replica
 from shardkv.peer.disk import PeerDisk
-from shardkv.peer.host import PeerSpec, run_peer
+from shardkv.peer.host import run_peer
+from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tls import Certificate
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_state, state_tables
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -50,7 +51,7 @@ class Disks:
     def __init__(self) -> None:
         self._disks: dict[tuple[str, str], MemoryDisk] = {}
 
-    def make(self, spec: PeerSpec, machine: StateMachine) -> None:
+    def make(self, spec: PeerSettings, machine: StateMachine) -> None:
         for kind, tables in (("log", LOG_TABLES), ("state", state_tables(machine.tables))):
             disk = self._disks[spec.name, kind] = MemoryDisk(tables)
             with MemoryEngine(disk).write() as txn:
@@ -65,23 +66,22 @@ async def no_watch(*args: Any, **options: Any) -> None:
     await trio.sleep_forever()
 
 
-def start_peers(world: World, gid: int, count: int, disks: Disks, certificate: Certificate) -> list[Host]:
+def start_peers(world: World, gid: int, count: int, disks: Disks, certificate: Path) -> list[Host]:
     """A group of peers, each on a host of its own."""
     names = {peer: f"server-{gid}-{peer}" for peer in range(count)}
     hosts = []
     for peer, name in names.items():
-        spec = PeerSpec(
+        spec = PeerSettings(
             cluster=CLUSTER,
             gid=gid,
             peer=peer,
-            incarnation=peer + 1,
             directory=Path(name),
             listen=("0.0.0.0", PORT),
             peers={other: (host, PORT) for other, host in names.items()},
             incarnations={other: other + 1 for other in names},
             controllers=CONTROLLERS,
             secret=operators_token(),
-            certificate=certificate,
+            cert=certificate,
         )
         disks.make(spec, GroupMachine(spec.shards) if gid else KvMachine())
         run = run_peer if gid else run_controller
@@ -96,12 +96,12 @@ def peers(world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list
     """Three controllers and a group of three peers."""
     world.net.conditions = LinkConditions(loss=0.001)
     disks = Disks()
-    monkeypatch.setattr(peer_host, "open_disk", disks.open)
-    monkeypatch.setattr(peer_host, "ThreadWriter", partial(MemoryWriter, world))
-    monkeypatch.setattr(peer_host, "make_ballast", lambda directory: True)
+    monkeypatch.setattr(raft_replica, "open_disk", disks.open)
+    monkeypatch.setattr(raft_replica, "ThreadWriter", partial(MemoryWriter, world))
+    monkeypatch.setattr(raft_replica, "make_ballast", lambda directory: True)
     monkeypatch.setattr(peer_host, "watch_disk", no_watch)
     (tmp_path / "server.pem").write_text(certificate_text("server"))
-    certificate = Certificate(tmp_path / "server.pem")
+    certificate = tmp_path / "server.pem"
     start_peers(world, 0, 3, disks, certificate)
     return start_peers(world, 1, 3, disks, certificate)
 

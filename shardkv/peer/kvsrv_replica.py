@@ -1,0 +1,110 @@
+"""The replica of a kvsrv: a disk and a `KvServer`. A cluster can use one kvsrv instead of a group of controllers to keep
+its configuration (`--store kvsrv`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+
+import trio
+
+from shardkv.machine.kv_machine import VersionedMachine, kvsrv_tables
+from shardkv.peer.disk import open_shrunk
+from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import ReplicaStatus
+from shardkv.raftlog.storage import level_of, mark_level
+from shardkv.store.engine import ReadTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.space import make_ballast
+from shardkv.store.stamp import read_stamp
+from shardkv.store.writer import ThreadWriter
+
+
+def create_kvsrv(settings: PeerSettings, machine: VersionedMachine) -> None:
+    """Create the directory of a kvsrv. Raises `CannotOpen` if it exists."""
+    fill = partial(mark_level, level=settings.level)
+    LmdbEngine.create(settings.directory / "state", kvsrv_tables(machine), settings.stamp("state"), fill)
+
+
+class KvsrvReplica(Replica):
+    """The only copy of its state. Every reply waits for a commit of state/, and nobody can repair it."""
+
+    node: KvServer
+
+    def __init__(
+        self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[Event], None], config_of: ConfigOf
+    ) -> None:
+        """Open the disk, and report what is on it. Raises `StoreError`."""
+        super().__init__(settings, machine, on_event)
+        path = settings.directory / "state"
+        self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"))
+        make_ballast(settings.directory)
+        self._writer = ThreadWriter(self._engine, self.fatal, name="state")
+        self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)
+        with self.reading() as txn:
+            level = level_of(read_stamp(txn, str(path)).version)
+            config, state_hash = config_of(txn), self.state_hash(txn)
+        self.node = self.level = KvServer(machine, self._writer, wall_ms, level)
+        on_event(
+            {
+                "event": "recovered",
+                "boot": None,
+                "term": 0,
+                "last": [0, 0],
+                "applied": [0, 0],
+                "config": config,
+                "state_hash": state_hash.hex(),
+            }
+        )
+
+    def on_shortage(self, text: str) -> None:
+        """See `Replica`."""
+        self.shortage, self.node.no_space = text, bool(text)
+
+    def reading(self) -> AbstractContextManager[ReadTxn]:
+        """See `Replica`."""
+        return self._engine.read()
+
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        """See `Replica`."""
+        return self.machine.state_hash(txn)
+
+    def status(self) -> ReplicaStatus:
+        """That of a leader with an empty log."""
+        return {
+            "role": "leader",
+            "mode": "voter",
+            "term": 0,
+            "vote": None,
+            "leader": self.settings.peer,
+            "commit": 0,
+            "applied": [0, 0],
+            "flushed": [0, 0],
+            "last": [0, 0],
+            "base": [0, 0],
+            "log_from": 1,
+            "snapshots": 0,
+            "log_bytes": 0,
+            "pending_bytes": 0,
+            "requests_sent": self.rpc.requests_sent,
+            "messages_sent": self.rpc.requests_sent,
+            "health": self.shortage or "ok",
+        }
+
+    async def run(self, tasks: trio.Nursery) -> None:
+        """See `Replica`."""
+        self.on_event({"event": "leader", "term": 0, "leader": self.settings.peer})
+        await self.node.follow_alarms()
+
+    async def stop(self) -> None:
+        """See `Replica`."""
+        self.node.close()
+        await self._writer.drain()
+
+    def close(self) -> None:
+        """See `Replica`."""
+        self._writer.close()
+        self._engine.close()

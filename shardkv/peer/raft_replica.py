@@ -1,0 +1,366 @@
+"""The replica of a peer of a Raft group: log/, state/, the Raft node, and its connections to the other peers.
+
+state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replicas` starts the next one in
+the same process with an empty state/.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from random import SystemRandom
+from typing import Any
+
+import trio
+
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.admin import answer_replace, answer_upgrade
+from shardkv.peer.disk import STATE_STALL_S, open_disk
+from shardkv.peer.exports import ExportKeeper
+from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
+from shardkv.protocol import Code, Method, level_in
+from shardkv.raftlog.codec import array
+from shardkv.raftlog.core import RaftCore
+from shardkv.raftlog.integrity import Scrub
+from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
+from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.tcp_client import TcpTransport
+from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.rsm import Rsm
+from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
+from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
+from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.space import make_ballast
+from shardkv.store.writer import ThreadWriter
+
+
+def create_peer(
+    settings: PeerSettings,
+    machine: VersionedMachine | None = None,
+    recover_to: LogId | None = None,
+    *,
+    forming: bool = False,
+) -> None:
+    """Create the directory of a new peer, with both databases. It is durable on return. After a crash, call this
+    again.
+
+    * By default the peer can vote at once. This is only safe if the whole group is created together, and only once.
+    * With `forming`, the peer can vote when the others have agreed (`shardkv.raftlog.membership`).
+    * With `recover_to`, the peer replaces one whose disk is lost. Its group has accepted it at this position.
+
+    Raises `CannotOpen` if the peer exists.
+    """
+    tables = (machine or GroupMachine(settings.shards)).tables
+    log, state = settings.directory / "log", settings.directory / "state"
+    if log.exists():  # it is created last
+        raise CannotOpen(f"{settings.directory} exists already: a peer is created only once")
+
+    def fill(txn: WriteTxn) -> None:
+        if recover_to is not None:
+            fill_log_recovering(txn, recover_to)
+        elif forming:
+            fill_log_forming(txn, settings.membership, settings.peer, SystemRandom().getrandbits(DISK_ID_BITS))
+        else:
+            fill_log(txn, settings.membership)
+
+    if not state.exists():
+        LmdbEngine.create(state, state_tables(tables), settings.stamp("state"), fill_state)
+    LmdbEngine.create(log, LOG_TABLES, settings.stamp("log"), fill)
+
+
+def boot_clock() -> float:
+    """A monotonic clock in seconds, which also counts while the machine is suspended. A simulated network may replace
+    `time.clock_gettime` at any time, so it is looked up here."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def health(node: Node, shortage: str = "") -> str:
+    """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
+    state, comparison = node.core.state, node.comparison
+    if state.forked:
+        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy?"
+    if state.went_back:
+        return "went back in time: it may vote again when a majority of the others has filled it"
+    if state.needs_snapshot:
+        return "no state: waits for a snapshot"
+    if state.mode is Mode.FORMING:
+        return "new: it may vote when all other peers of its group have answered"
+    if state.mode is Mode.RECOVERING:
+        return f"recovering to {state.recover_to.term}:{state.recover_to.index}"
+    if (at := comparison.diverged.get(state.me)) is not None:
+        return f"its state differs from the majority's at {at.term}:{at.index}"
+    if (at := comparison.undecided) is not None:
+        return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
+    if not shortage and node.core.short_of_space():
+        return "other peers of its group are short of space: only deletes are accepted"
+    return shortage or "ok"
+
+
+class RaftReplica(Replica):
+    """A peer of a Raft group."""
+
+    node: Node
+
+    def __init__(
+        self,
+        settings: PeerSettings,
+        machine: VersionedMachine,
+        on_event: Callable[[Event], None],
+        config_of: ConfigOf = lambda view: None,
+        *,
+        damage: str = "",
+        shrink_from: float = float("-inf"),
+    ) -> None:
+        """Open and recover the disk, and report what is on it. Raises `StoreError`; nothing is lost then.
+
+        `damage` is what the last replica of this process found wrong with state/. The files are not shrunk before the
+        time `shrink_from`.
+        """
+        super().__init__(settings, machine, on_event)
+        self._shrink_from = shrink_from
+        self._offered: Callable[[int], int | None] = lambda peer: None
+        disk = open_disk(settings.directory, settings.stamp("log"), machine, wall_ms(), damage)
+        make_ballast(settings.directory)
+        self.boot, self._repaired = disk.initial.boot, disk.initial.repaired
+        self._log = ThreadWriter(disk.log, self.fatal, name="log", stall_s=settings.config.storage_stall_s)
+        state = ThreadWriter(disk.state, self.fatal, name="state")
+        self.engines = (disk.log, disk.state)
+        self.writers = ((self._log, STATE_STALL_S), (state, STATE_STALL_S))  # the core watches the saves of log/
+        self.rsm = Rsm(machine, state)
+        with disk.log.read() as txn:
+            disk_ids = read_disk_ids(txn, disk.initial.hard.mode)
+        self._report_recovered(disk.initial, config_of)
+        rng = SystemRandom()
+        self._transport = TcpTransport(
+            settings.cluster,
+            settings.gid,
+            settings.peer,
+            settings.incarnation,
+            settings.dialled(),
+            rng,
+            settings.secret,
+        )
+        self._transport.on_trouble = self.trouble
+        self.node = Node(
+            RaftCore(settings.peer, settings.config, disk.initial, rng, boot_clock()),
+            self.rsm,
+            self._log,
+            self._transport,
+            incarnation=settings.incarnation,
+            clock=boot_clock,
+            wall_ms=wall_ms,
+            fatal=self.fatal,
+            limits=settings.node_limits,
+            lease_reads=settings.lease_reads,
+            trouble=self.trouble,
+        )
+        # If a new state differs from the others again, the disk is not the reason. So do not replace it twice.
+        self.node.comparison.heal = not damage
+        self.envelopes = self.node.at_once(self.node.deliver)
+        self.level = GroupLevel(self.node, lambda peer: self._offered(peer))
+        self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
+        self._forming = Formation(self.node, disk_ids, self._ask_disk_ids)
+
+    def _report_recovered(self, initial: InitialState, config_of: ConfigOf) -> None:
+        for text in initial.repaired:
+            self.on_event({"event": "repaired", "text": text})
+        with self.engines[-1].read() as txn:
+            _, _, state_hash = read_applied(txn)
+        last = initial.entries[-1].id if initial.entries else initial.base
+        self.on_event(
+            {
+                "event": "recovered",
+                "boot": initial.boot,
+                "term": initial.hard.term,
+                "last": list(last),
+                "applied": list(initial.applied),
+                "config": config_of(self.rsm.view),
+                "state_hash": state_hash.hex() if initial.applied != ZERO and not initial.needs_snapshot else "",
+                "mode": "needs_snapshot" if initial.needs_snapshot else initial.hard.mode.name.lower(),
+            }
+        )
+
+    # --- for the host ------------------------------------------------------------------------------------------------
+
+    def start_over(self, damage: str) -> bool:
+        """See `Replica`."""
+        self.damage = self.damage or damage
+        self.scope.cancel()
+        return True
+
+    def ask_to_shrink(self) -> None:
+        """See `Replica`."""
+        if trio.current_time() >= self._shrink_from:
+            self.trouble("restarts to give the space of deleted data back to the disk")
+            self.shrink.set()
+
+    def on_shortage(self, text: str) -> None:
+        """See `Replica`."""
+        self.shortage, self.node.no_space = text, bool(text)
+
+    def at_once(self, sink: RequestSink) -> RequestSink:
+        """See `Node.at_once`."""
+        return self.node.at_once(sink, alone=True)
+
+    def incarnation_of(self, peer: int) -> int | None:
+        """The incarnation of a peer of the group. If this peer has no log yet, its settings say it."""
+        membership = self.node.core.state.membership
+        return membership.incarnation_of(peer) if membership.voters else self.settings.incarnations.get(peer)
+
+    def use_port(self, port: TcpServer) -> None:
+        """See `Replica`."""
+        self._offered = port.offered
+        self._log.before_commit = port.flush
+
+    def transfer(self, to: int) -> bool:
+        """See `Replica`."""
+        return self.node.core.transfer(to, self.node.clock())
+
+    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+        """See `Replica`."""
+        match request.method:
+            case Method.PEER_REPLACE:
+                tasks.start_soon(answer_replace, self.node, request)
+            case Method.PEER_UPGRADE:
+                tasks.start_soon(answer_upgrade, self.level, request)
+            case Method.PEER_DISK_IDS:
+                request.reply([int(Code.OK), *self._forming.disk_ids.encode()])
+            case _:
+                return False
+        return True
+
+    def reading(self) -> AbstractContextManager[ReadTxn]:
+        """See `Replica`."""
+        return nullcontext(self.rsm.view)
+
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        """See `Replica`."""
+        return self.rsm.state_hash()
+
+    def status(self) -> ReplicaStatus:
+        """See `Replica`."""
+        node, scrub, status = self.node, self._scrub, self.node.status()
+        return {
+            "role": status.role.name.lower(),
+            "mode": status.mode.name.lower(),
+            "term": status.term,
+            "vote": status.vote,
+            "leader": status.leader,
+            "commit": status.commit,
+            "applied": list(status.applied),
+            "flushed": list(status.flushed),
+            "last": list(status.last),
+            "base": list(status.base),
+            "log_from": status.log_from,
+            "snapshots": status.snapshots,
+            "log_bytes": status.log_bytes,
+            "pending_bytes": status.pending_bytes,
+            "requests_sent": self._transport.requests_sent + self.rpc.requests_sent,
+            "messages_sent": self._transport.messages_sent + self.rpc.requests_sent,
+            "health": health(node, self.shortage),
+            "diverged": {str(peer): list(at) for peer, at in node.comparison.diverged.items()},
+            "agreed": list(node.comparison.agreed),
+            "recover_to": None if status.recover_to is None else list(status.recover_to),
+            "needs_snapshot": status.needs_snapshot,
+            "repaired": [*self._repaired, *([WAS_OLD] if node.core.state.times_gone_back else [])],
+            "scrub": {
+                "records": scrub.records,
+                "rounds": scrub.rounds,
+                "found": scrub.found,
+                "repaired": scrub.repaired,
+            },
+        }
+
+    # --- its work ----------------------------------------------------------------------------------------------------
+
+    async def run(self, tasks: trio.Nursery) -> None:
+        """See `Replica`."""
+        settings = self.settings
+        if settings.keep_exports:
+            exports = ExportKeeper(settings.directory, settings.export_command, settings.keep_exports, self.trouble)
+            self.node.maintenance.before_compaction = exports.before_compaction
+            tasks.start_soon(exports.run)
+        for task in (self._transport.run, self._form, self._report_roles, self._scrub.run):
+            tasks.start_soon(task)
+        await self.node.run()
+
+    async def _ask_disk_ids(self, peer: int) -> list[Any]:
+        """Raises `FormatMismatch` if the member was created with another level: its entry 1 would differ from ours. Before
+        this peer has the list of all disks, no member is formed, so none can have raised its level."""
+        settings = self.settings
+        ask = partial(self.rpc.call, settings.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=ANSWER_S)
+        theirs, ours = level_in(await ask(Method.PEER_INFO)), self.level.committed()
+        answer = array(await ask(Method.PEER_DISK_IDS))[1:]
+        if theirs != ours and answer[:1] == [False] and len(self._forming.disk_ids.ids) == 1:
+            raise FormatMismatch(
+                f"it was created at level {ours}, and peer {peer} of its group at {theirs}. Nothing is stored yet: "
+                "give all its peers the same `level`, delete their directories, and start them with --new again"
+            )
+        return answer
+
+    async def _form(self) -> None:
+        """Let a new peer become a voter (`shardkv.raftlog.membership`)."""
+        try:
+            await self._forming.run()
+        except DiskWasLost as lost:
+            name = self.settings.name
+            raise DiskWasLost(
+                f"{lost}: the old disk of {name} is lost, with its votes and acknowledged writes. The new one may not vote. "
+                f"`shardkv peer replace {name} --dir {self.settings.directory.parent}` gives it a disk that its group fills"
+            ) from None
+
+    async def _report_roles(self) -> None:
+        before: tuple[bool, int, int | None] | None = None
+        while True:
+            state = self.node.core.state
+            now = (self.node.is_leader(), state.term, state.leader)
+            if now != before and (now[0] or now[2] is not None):
+                before = now
+                kind = "leader" if now[0] else "follower"
+                self.on_event({"event": kind, "term": now[1], "leader": now[2]})
+            await self.node.role_change()
+
+    async def stop(self) -> None:
+        """See `Replica`."""
+        await self.node.stop()
+        await self._log.drain()
+
+    def close(self) -> None:
+        """See `Replica`."""
+        for writer, _ in self.writers:
+            writer.close()
+        self.rsm.overlay.close()
+        for engine in self.engines:
+            engine.close()
+
+
+DAMAGED_MAX, DAMAGED_S = 3, 60.0
+"""A peer gives up if its state/ turns out to be damaged this often within this time."""
+SHRINK_AGAIN_S = 60.0
+"""The shortest time between two restarts that shrink files."""
+
+
+async def run_replicas(make: Callable[..., Replica], run: Callable[[Replica], Awaitable[None]]) -> None:
+    """Run one replica after another in this process, as long as each ends for a reason that the next one repairs: state/
+    is damaged, or a file must be shrunk. `make` takes the keywords of `RaftReplica`. Raises `StoreError` if state/ is
+    damaged again and again."""
+    begun = [trio.current_time()]
+    replica = make()
+    await run(replica)
+    while replica.damage or replica.shrink.is_set():
+        if replica.damage:
+            begun = [*begun[-DAMAGED_MAX:], trio.current_time()]
+            if len(begun) > DAMAGED_MAX and begun[-1] - begun[0] < DAMAGED_S:
+                raise StoreError(f"state/ was damaged {DAMAGED_MAX} times in {DAMAGED_S:.0f} s, now: {replica.damage}")
+            replica = make(damage=replica.damage)
+        else:
+            replica = make(shrink_from=trio.current_time() + SHRINK_AGAIN_S)
+        await run(replica)

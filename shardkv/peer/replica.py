@@ -1,0 +1,160 @@
+"""What a host runs: a peer's open disk, and the node that keeps its group's state on it.
+
+There are two kinds: `shardkv.peer.raft_replica` and `shardkv.peer.kvsrv_replica`. A replica opens its disk when it is
+made, and reports what is on it (the event `recovered`). It opens no port.
+
+**The rule**: a peer that cannot trust its disk must not answer. If a commit fails or does not return, the process ends
+at once (`die`).
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+import trio
+
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import ReplicaStatus
+from shardkv.raftlog.levels import Level
+from shardkv.raftlog.machine import ReplicatedStateMachine
+from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.store.engine import CorruptRecord, ReadTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.writer import ThreadWriter
+
+Event = dict[str, Any]
+"""Something that happened to a peer, for its log. `shardkv.tools.serve` lists the kinds."""
+ConfigOf = Callable[[ReadTxn], Any]
+"""Reads the configuration from a controller's state, for the event `recovered`."""
+
+FATAL_EXIT = 3
+"""The exit code after a fatal error of the disk."""
+FATAL_LOG_TIMEOUT_S = 1.0
+"""Time allowed to write the final error."""
+
+
+def die(name: str, on_event: Callable[[Event], None], error: BaseException) -> None:
+    """End the process now. After a failed commit the peer must not answer or try again. The process ends even if the
+    error cannot be written, for example because the log file is on the disk that hangs."""
+    last = threading.Timer(FATAL_LOG_TIMEOUT_S, os._exit, (FATAL_EXIT,))
+    last.daemon = True
+    last.start()
+    try:
+        text = f"{name}: fatal: {error}"
+        on_event({"event": "error", "text": text, "exit": FATAL_EXIT})
+        sys.stderr.write(text + "\n")
+        sys.stderr.flush()
+    finally:
+        os._exit(FATAL_EXIT)
+
+
+def wall_ms() -> int:
+    """The time of day, in unix ms."""
+    return time.time_ns() // 1_000_000
+
+
+class Replica(ABC):
+    """One peer's copy of its group's state."""
+
+    node: ReplicatedStateMachine
+    level: Level
+    engines: Sequence[LmdbEngine]
+    """Its databases. The last one is state/."""
+    writers: Sequence[tuple[ThreadWriter, float]]
+    """Their writers, each with the seconds that a commit may take. Clients wait for the first one."""
+    envelopes: EnvelopeSink | None = None
+    """Takes the messages of the group's other peers."""
+    boot: int | None = None
+    """How often the peer has started."""
+
+    def __init__(self, settings: PeerSettings, machine: VersionedMachine, on_event: Callable[[Event], None]) -> None:
+        self.settings = settings
+        self.machine = machine
+        self.on_event = on_event
+        self.rpc = TcpRpcClient(settings.cluster, settings.routes, settings.secret)
+        """For all calls that the peer makes. The host opens it."""
+        self.shortage = ""
+        """How much disk space is left and what helps, while there is too little; otherwise ""."""
+        self.scope = trio.CancelScope()
+        """Around all tasks of the peer."""
+        self.damage = ""
+        """What is wrong with state/, if the replica has ended for that. The next one starts with an empty state/."""
+        self.shrink = trio.Event()
+        """Set to end this replica normally. The next one shrinks the files when it opens them."""
+
+    def trouble(self, text: str) -> None:
+        """Report that something is wrong. The peer keeps running."""
+        self.on_event({"event": "trouble", "text": text})
+
+    def fatal(self, error: BaseException) -> None:
+        """The disk has failed. End the process, unless a new replica can repair this."""
+        if not (isinstance(error, CorruptRecord) and self.start_over(str(error))):
+            die(self.settings.name, self.on_event, error)
+
+    # --- what only a replica of a Raft group does --------------------------------------------------------------------
+
+    def start_over(self, damage: str) -> bool:
+        """state/ is damaged: end this replica, so that the next one builds it again. False if that cannot be done."""
+        return False
+
+    def ask_to_shrink(self) -> None:  # noqa: B027
+        """Shrinking the files would free enough space."""
+
+    def at_once(self, sink: RequestSink) -> RequestSink:
+        """`sink`, made to start the work on its requests without a delay."""
+        return sink
+
+    def incarnation_of(self, peer: int) -> int | None:
+        """The incarnation of a peer of the group."""
+        return None
+
+    def use_port(self, port: TcpServer) -> None:  # noqa: B027
+        """Called before the port listens. The port needs the replica, so it is made later."""
+
+    def transfer(self, to: int) -> bool:
+        """Begin to hand over leadership. Returns whether it does."""
+        return False
+
+    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+        """Answer a call about the members or the level of the group. False if the method is unknown."""
+        return False
+
+    # --- what every replica does -------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def on_shortage(self, text: str) -> None:
+        """Set `shortage`. While there is one, only deletes are accepted."""
+
+    @abstractmethod
+    def reading(self) -> AbstractContextManager[ReadTxn]:
+        """The applied state."""
+
+    @abstractmethod
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        """The hash of the state that `reading` has given."""
+
+    @abstractmethod
+    def status(self) -> ReplicaStatus:
+        """Its part of the peer's status."""
+
+    @abstractmethod
+    async def run(self, tasks: trio.Nursery) -> None:
+        """Work until cancelled."""
+
+    @abstractmethod
+    async def stop(self) -> None:
+        """Hand over leadership, and write everything to the disk."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the writers and the databases."""

@@ -1,0 +1,132 @@
+"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.settings` reads and writes its file.
+
+Every command that finds a cluster imports this module, so it must stay cheap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from shardkv.places import peer_name
+from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.address import Address, address_text, parse_address
+from shardkv.raftlog.types import LEVEL, Member, Membership
+
+if TYPE_CHECKING:
+    from shardkv.raftlog.limits import NodeLimits
+    from shardkv.raftlog.net.tls import Certificate
+    from shardkv.store.stamp import Stamp
+
+
+@dataclass(frozen=True)
+class PeerSettings:
+    """The settings of one peer."""
+
+    cluster: bytes
+    gid: int
+    peer: int
+    directory: Path
+    listen: Address
+    peers: Mapping[int, Address]
+    """The addresses of its whole group, itself included. So are the incarnations."""
+    incarnations: Mapping[int, int]
+    controllers: tuple[str, ...] = ()
+    """The addresses of the controllers."""
+    _: KW_ONLY
+    store: str = "kvraft"
+    """Where the controllers keep the configuration: "kvraft" or "kvsrv". Other groups ignore it."""
+    shards: int = 12
+    secret: Token | None = None
+    """The cluster's token, which the peers prove to each other. None: everybody may do everything. A file always has one."""
+    admin: bytes = b""
+    """The verifier of the operator's token, if there is one."""
+    cert: Path | None = None
+    """For TLS."""
+    key: Path | None = None
+    """The key of `cert`, if it is not in the same file."""
+    metrics: Address | None = None
+    """Where the peer answers monitors (`shardkv.peer.metrics`)."""
+    redis: Address | None = None
+    """Where the peer answers Redis' clients (`shardkv.redis.server`)."""
+    limits: Mapping[str, int] = field(default_factory=dict)
+    """The fields of `ServerLimits` that do not have their defaults."""
+    lease_reads: bool = False
+    routes: Mapping[str, str] = field(default_factory=dict)
+    """Addresses to dial instead of others. The peer still tells others the original addresses."""
+    keep_exports: int = 0
+    """How many exports the peer keeps."""
+    level: int = LEVEL
+    """The level that a new group begins with, the same on all its peers. Later only the disk counts."""
+
+    # These are in no file. They come from the program that runs the peer.
+    config: RaftConfig = field(default_factory=RaftConfig)
+    node_limits: NodeLimits | None = None
+    """None: the defaults."""
+    failpoints: bool = False
+    """Whether a call may set failpoints."""
+    view_command: tuple[str, ...] = ()
+    """The command that shows the peer's directory to callers (`shardkv.peer.disk_views`). Empty: none."""
+    export_command: tuple[str, ...] = ()
+    """The command that writes an export (`shardkv.peer.exports`)."""
+
+    @property
+    def name(self) -> str:
+        """`server-<gid>-<peer>`."""
+        return peer_name(self.gid, self.peer)
+
+    @property
+    def incarnation(self) -> int:
+        """That of the peer itself."""
+        return self.incarnations[self.peer]
+
+    @property
+    def is_kvsrv(self) -> bool:
+        """Whether the peer is a single server without Raft."""
+        return (self.gid, self.store) == (0, "kvsrv")
+
+    @property
+    def membership(self) -> Membership:
+        """The first members of the group. This is entry 1 of the log on all its peers."""
+        return Membership(tuple(Member(p, self.incarnations[p]) for p in sorted(self.incarnations)), level=self.level)
+
+    @property
+    def encrypt(self) -> bool | None:
+        """Whether callers must use TLS. None: only those on other machines."""
+        return False if self.secret is None else self.secret.encrypt
+
+    @property
+    def ca(self) -> Path | None:
+        """The authority that must have signed the certificates of all peers."""
+        return None if self.secret is None else self.secret.ca
+
+    @cached_property
+    def certificate(self) -> Certificate | None:
+        """`cert`, loaded at the first use. Raises `OSError` and `ValueError` then."""
+        if self.cert is None:
+            return None
+        from shardkv.raftlog.net.tls import Certificate
+
+        return Certificate(self.cert, self.key, self.ca)
+
+    def stamp(self, kind: str) -> Stamp:
+        """The stamp of one of the peer's databases."""
+        from shardkv.store.stamp import Stamp
+
+        return Stamp(kind, self.cluster, self.gid, self.peer, self.incarnation)
+
+    def dialled(self) -> dict[int, Address]:
+        """Where this peer dials each peer of its group."""
+        return {
+            peer: parse_address(self.routes[text]) if (text := address_text(at)) in self.routes else at
+            for peer, at in self.peers.items()
+        }
+
+    def address_of(self, peer: int) -> str | None:
+        """The address of a peer of the group."""
+        found = self.peers.get(peer)
+        return None if found is None else address_text(found)

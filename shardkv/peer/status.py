@@ -1,0 +1,137 @@
+"""What a peer says about itself: the replies to PEER_INFO and PEER_STATUS (`shardkv.peer.admin`).
+
+`shardkv status --json` prints these keys, so none may be renamed or removed. A key that is added must be optional, or get
+a default in `decode_status`: during an upgrade, peers of earlier releases answer too. A position in the log is a number,
+or [term, index].
+"""
+
+from typing import Any, NotRequired, TypedDict, cast
+
+WRITES_LOST = "writes may be lost"
+"""How the health of a peer begins that has seen its group contradict its own history."""
+
+WAS_OLD = "went back in time: it lacked entries that it had acknowledged"
+"""The line in `repaired` of a peer that has found this out since its start (`shardkv.raftlog.rollback`)."""
+
+
+class Levels(TypedDict):
+    """What an upgrade needs to know."""
+
+    version: str
+    """Of the peer's program."""
+    level: int
+    """The group's, as far as the peer knows."""
+    level_max: int
+    """The highest one that the program offers."""
+
+
+class PeerInfo(Levels):
+    """Who a peer is: the reply to PEER_INFO."""
+
+    name: str
+    cluster: str
+    gid: int
+    peer: int
+    incarnation: int
+    controllers: list[str]
+    boot: int | None
+    """How often it has started. A kvsrv does not count."""
+
+
+class CertificateStatus(TypedDict):
+    """See `shardkv.raftlog.net.tls`."""
+
+    expires_s: float
+    file: str
+    problem: str
+
+
+class PortStatus(TypedDict):
+    """Of the TCP port. The first three are of now, the counts after them are since the start."""
+
+    connections: int
+    clients: int
+    waiting: int
+    refused: int
+    cut: dict[str, int]
+    """How many connections each limit has ended."""
+    answered: int
+    answered_s: float
+    certificate: CertificateStatus | None
+
+
+class ScrubStatus(TypedDict):
+    """Of the check of the disk while the peer runs."""
+
+    records: int
+    rounds: int
+    found: int
+    repaired: int
+
+
+class ReplicaStatus(TypedDict):
+    """The peer in its group; see `shardkv.raftlog.node.NodeStatus`. A kvsrv says that it leads, with an empty log, and
+    leaves out the optional keys."""
+
+    role: str
+    mode: str
+    term: int
+    vote: int | None
+    leader: int | None
+    commit: int
+    applied: list[int]
+    flushed: list[int]
+    last: list[int]
+    base: list[int]
+    log_from: int
+    snapshots: int
+    """How many it has installed."""
+    log_bytes: int
+    pending_bytes: int
+    requests_sent: int
+    """The messages that expect a reply, since the start."""
+    messages_sent: int
+    health: str
+    """Why the peer is limited, or "ok"."""
+    diverged: NotRequired[dict[str, list[int]]]
+    """By peer: where its state began to differ from the majority's."""
+    agreed: NotRequired[list[int]]
+    """The last position where a majority had equal states."""
+    recover_to: NotRequired[list[int] | None]
+    needs_snapshot: NotRequired[bool]
+    repaired: NotRequired[list[str]]
+    """What the last start has repaired."""
+    scrub: NotRequired[ScrubStatus]
+
+
+class BriefStatus(PeerInfo, ReplicaStatus):
+    """The status without the keys that take time for each shard."""
+
+    commits: int
+    """Of all its databases, since they were created. Each one costs two disk barriers."""
+    map_used_bytes: int
+    """The size of state/."""
+    commit_s: float
+    """How long the last commits took on average."""
+    port: PortStatus
+    no_space: bool
+
+
+class PeerStatus(BriefStatus):
+    """How a peer is now: the reply to PEER_STATUS."""
+
+    state_hash: str
+    shards: list[list[Any]]
+    """The rows of STATUS (`shardkv.protocol`)."""
+
+
+BEFORE_LEVELS: Levels = {"version": "0.1.0", "level": 1, "level_max": 1}
+"""What is true of a peer that does not tell these."""
+
+
+def decode_status(reply: object) -> PeerStatus | None:
+    """The status that a peer of any release has sent. Keys of later releases are kept. None if it is no status."""
+    if not isinstance(reply, dict):
+        return None
+    status = {**BEFORE_LEVELS, **reply}
+    return cast(PeerStatus, status) if status.keys() >= PeerStatus.__required_keys__ else None

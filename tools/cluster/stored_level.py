@@ -1,0 +1,51 @@
+"""The level of a peer, read from its directory. The peer need not run. Nothing is written.
+
+All functions raise `StoreError` if the directory cannot be read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+from shardkv.peer.first_format import refuse_old_peer
+from shardkv.places import peer_name
+from shardkv.raftlog.storage import LOG_TABLES, level_of, read_base, read_entries, read_hard
+from shardkv.store.engine import ReadTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.stamp import Stamp, read_stamp
+
+
+def stamped_level(directory: Path) -> int:
+    """The highest level of which the peer has stored something. Its group may not have committed it."""
+    return level_of(max(stamp.version for stamp in _stamps(directory)))
+
+
+def committed_level(directory: Path, cluster: bytes, name: str) -> int | None:
+    """The level that the peer knows its group to have. None if the directory belongs to another peer: the peers of several
+    machines may use the same path. Then nothing but its first stamp is read."""
+    stamp = next(_stamps(directory))
+    if (stamp.cluster, peer_name(stamp.gid, stamp.peer)) != (cluster, name):
+        return None
+    if stamp.kind != "log":  # state/ has only what is committed
+        return level_of(stamp.version)
+    with _reading(directory / "log", LOG_TABLES) as log:
+        base, membership = read_base(log)
+        committed = read_entries(log, base.index + 1, read_hard(log).commit)
+        return max((entry.level for entry in committed), default=membership.level)
+
+
+def _stamps(directory: Path) -> Iterator[Stamp]:
+    """That of log/, if there is one, then that of state/."""
+    refuse_old_peer(directory)
+    for kind in ("log", "state") if (directory / "log").is_dir() else ("state",):
+        with _reading(directory / kind, ("meta",)) as txn:
+            stamp = read_stamp(txn, str(directory / kind))
+        yield stamp
+
+
+@contextmanager
+def _reading(path: Path, tables: Sequence[str]) -> Iterator[ReadTxn]:
+    with closing(LmdbEngine.open_readonly(path, tables)) as engine, engine.read() as txn:
+        yield txn
