@@ -352,18 +352,6 @@ class Controller:
         if request:
             await self._create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
 
-    async def change_config_to(self, new: ShardConfig, request: bytes = b"") -> bool:
-        """Make `new` the next configuration, and carry out the change. False if another controller posted a change
-        with this number first; then nothing was done. Raises `Refused` if the change was cancelled."""
-        state = await self.init_controller()
-        if state.running is not None or new.num != state.current.num + 1:
-            return False
-        posted = await self._post(state, new, request)
-        if posted is None:
-            return False
-        _num_of(await self._finish(posted))
-        return True
-
     async def _post(self, state: ConfigState, new: ShardConfig, request: bytes) -> ConfigState | None:
         """Post a change: a conditional put of `next`. Returns the new state, or None if another change was posted
         first."""

@@ -166,9 +166,3 @@ def arm(text: Any, *, try_only: bool = False) -> Failpoint:
     armed = _Armed(point, action, float(seconds or 0), int(found["first"] or 1), times, chance, Random(point.name))
     point.set(text.strip().partition("=")[2], armed)
     return point
-
-
-def disarm_all() -> None:
-    """Remove the actions of all failpoints."""
-    for point in FAILPOINTS.values():
-        point.set("", None)

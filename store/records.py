@@ -23,11 +23,6 @@ def u16(value: int) -> bytes:
     return value.to_bytes(2, "big")
 
 
-def u32(value: int) -> bytes:
-    """4 bytes, big-endian."""
-    return value.to_bytes(4, "big")
-
-
 def u64(value: int) -> bytes:
     """8 bytes, big-endian."""
     return value.to_bytes(8, "big")

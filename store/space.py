@@ -100,14 +100,6 @@ def make_ballast(directory: Path, size_bytes: int = BALLAST_BYTES) -> bool:
     return True
 
 
-def drop_ballast(directory: Path) -> bool:
-    """Delete the ballast. False if there was none."""
-    path = directory / BALLAST_FILE
-    there = path.exists()
-    path.unlink(missing_ok=True)
-    return there
-
-
 class SpaceMonitor:
     """Watches the free space of one database. Call `look` every second, on the engine's thread.
 

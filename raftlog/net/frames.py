@@ -298,9 +298,6 @@ def _batch_frame(batch: list[bytes], size: int) -> bytes:
     return b"".join((length.to_bytes(4, "big"), array_head, *batch))
 
 
-encode_messages = encode_batch
-
-
 def _items(body: bytes) -> list[Any]:
     items = array(loads(body))
     _check_count(len(items))

@@ -14,6 +14,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.errors import Refused
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.ctrler.changes import change_config_to
 
 REQUEST = b"leave-all"
 KEYS = [b"k%d" % number for number in range(40)]
@@ -52,7 +53,7 @@ async def dies_at(controller: Controller, key: str, post: ShardConfig) -> None:
 
     controller.store.put = put_or_die  # type: ignore[method-assign, assignment]
     with scope:
-        await controller.change_config_to(post, REQUEST)
+        await change_config_to(controller, post, REQUEST)
     assert scope.cancelled_caught
 
 
@@ -60,7 +61,7 @@ def test_a_key_that_came_after_the_look_is_kept_and_so_is_the_group() -> None:
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         await cluster.client().put(KEYS[0], b"v")  # the look that `leave` takes was before this
         with pytest.raises(Refused, match="change 2 was cancelled: groups \\[1\\] still hold keys"):
-            await controller.change_config_to(empty, REQUEST)
+            await change_config_to(controller, empty, REQUEST)
         current, _ = await controller.current()
         assert (current.num, current.shards) == (2, (1,) * len(current.shards)) and list(current.groups) == [1]
         assert (await controller.past(2)).config == current and (await controller.status()).next == 2
@@ -137,7 +138,7 @@ def test_the_first_to_record_decides_and_the_other_yields(given_up: bool) -> Non
 
 async def outcome_of(controller: Controller, post: ShardConfig) -> None:
     try:
-        await controller.change_config_to(post, REQUEST)
+        await change_config_to(controller, post, REQUEST)
     except Refused as error:
         assert "cancelled" in str(error)
 
@@ -166,7 +167,7 @@ def test_a_change_that_could_not_be_given_up_is_not_posted() -> None:
         (server, *_) = (await controller.current())[0].groups[1]
         shards = (0, *[2] * (len(empty.shards) - 1))
         with pytest.raises(Refused, match=r"could not be cancelled: .*server-1-0"):
-            await controller.change_config_to(ShardConfig(2, shards, {2: (server,)}))
+            await change_config_to(controller, ShardConfig(2, shards, {2: (server,)}))
         assert (await controller.status()).next == 1
         await serves_all(cluster)
 
@@ -180,7 +181,7 @@ def test_a_member_that_keeps_a_shard_is_named() -> None:
         shards = list(current.shards)
         shards[current.shard_of(KEYS[0])] = 0
         with pytest.raises(Refused, match=r"groups \[1\] still hold keys"):
-            await controller.change_config_to(ShardConfig(2, tuple(shards), current.groups))
+            await change_config_to(controller, ShardConfig(2, tuple(shards), current.groups))
         await serves_all(cluster)
 
     last_group_leaves(body)

@@ -123,8 +123,9 @@ def _campaign(
     folder: Path, shown: Path, states: int | None, jobs: int | None, keep: Path | None, name: str | None, as_json: bool
 ) -> bool:
     """Judge the states of a recording and tell about it."""
-    from shardkv.tools.powercut.campaign import Survivors, campaign, one_state
+    from shardkv.tools.powercut.campaign import Survivors, campaign
     from shardkv.tools.powercut.recording import BadTrace
+    from tests.powercut.one_state import one_state
     from tests.powercut.targets import STATES, read
 
     try:

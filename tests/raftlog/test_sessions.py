@@ -31,7 +31,8 @@ from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.overlay import Overlay
-from shardkv.store.records import prefix_stop, u32, u64
+from shardkv.store.records import prefix_stop, u64
+from tests.store.helpers import u32
 
 AT = AppliedAt(LogId(1, 1))
 

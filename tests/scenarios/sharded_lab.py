@@ -20,6 +20,7 @@ from shardkv.tools.sim.cluster import SimCluster, SimKvServer
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE, UNRELIABLE
 from shardkv.tools.sim.world import SimWorld
+from tests.ctrler.changes import change_config_to
 from tests.scenarios.lab import Lab, LabClient, ends_within, require
 from tests.scenarios.raft_lab import log_bytes_of
 
@@ -194,7 +195,7 @@ class Lab5(Lab):
 
 
 async def _post(controller: Controller, make: Callable[[ShardConfig], ShardConfig]) -> bool:
-    return await controller.change_config_to(make((await controller.query()).current))
+    return await change_config_to(controller, make((await controller.query()).current))
 
 
 # --- clients that write, and record -----------------------------------------------------------------------------------

@@ -21,10 +21,11 @@ from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.embedded import FolderServer
 from shardkv.protocol import Code, Method
-from shardkv.store.failpoints import arm, disarm_all
+from shardkv.store.failpoints import arm
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli
 from tests.shardkv.client.test_background import awaited, blocked, check_calls, from_everywhere
+from tests.store.helpers import disarm_all
 
 
 @from_everywhere

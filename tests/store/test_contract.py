@@ -5,8 +5,9 @@ from itertools import pairwise
 import pytest
 
 from shardkv.store.engine import MAX_KEY_BYTES, CorruptRecord, Engine, EngineFenced, StoreError
-from shardkv.store.records import prefix_stop, u16, u32, u64
+from shardkv.store.records import prefix_stop, u16, u64
 from tests.store.boxes import Box, content, put
+from tests.store.helpers import u32
 
 
 def test_what_is_put_is_got_and_what_is_not_is_none(engine: Engine) -> None:

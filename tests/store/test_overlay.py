@@ -4,8 +4,8 @@ import pytest
 
 from shardkv.store.engine import Engine, EngineFenced, StoreError
 from shardkv.store.overlay import ENTRY_OVERHEAD_BYTES, SEEN_BYTES_MAX, Layer, Overlay
-from shardkv.store.records import u32
 from tests.store.boxes import Box, content, put
+from tests.store.helpers import u32
 
 
 def flush(overlay: Overlay, engine: Engine) -> None:

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from shardkv.store.engine import StoreError
-from shardkv.store.failpoints import arm, disarm_all
+from shardkv.store.failpoints import arm
 from shardkv.store.lmdb_engine import COPY, LmdbEngine
 from shardkv.store.space import Space, shortage
 from tests.store.boxes import STAMP, TABLES, content, opened, put
+from tests.store.helpers import disarm_all
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 MIB = 1 << 20

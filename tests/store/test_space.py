@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.store.space import BALLAST_FILE, SpaceMonitor, drop_ballast, make_ballast
+from shardkv.store.space import BALLAST_FILE, SpaceMonitor, make_ballast
 
 MIB = 1 << 20
 
@@ -73,13 +73,12 @@ def test_nobody_looks_at_a_dead_engine(tmp_path: Path) -> None:
         monitor.look()
 
 
-def test_the_ballast_takes_real_room_and_can_be_given_back(tmp_path: Path) -> None:
+def test_the_ballast_takes_real_room(tmp_path: Path) -> None:
     assert make_ballast(tmp_path, MIB) and make_ballast(tmp_path, MIB)
     ballast = tmp_path / BALLAST_FILE
     assert ballast.stat().st_blocks * 512 >= MIB, "a hole would take no room"
     ballast.write_bytes(b"cut off by a crash")
     assert make_ballast(tmp_path, MIB) and ballast.stat().st_size == MIB
-    assert drop_ballast(tmp_path) and not drop_ballast(tmp_path)
 
 
 def test_no_ballast_where_it_would_take_a_quarter_of_what_is_left(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 
 OPERATIONS = {"put": 0.0, "get": 1.0, "95/5": 0.95, "50/50": 0.5}
 """The operations of a load by name, and the share of gets in them."""
-CHOICES = ("uniform", "zipf")
 ZIPF_EXPONENT = 0.99
 """How fast the popularity of keys falls, as in the common cloud-serving benchmarks."""
 KEYS_MAX = 10_000

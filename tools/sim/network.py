@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from random import Random
 from typing import Any
@@ -71,9 +71,6 @@ class NetConditions:
 RELIABLE = NetConditions()
 UNRELIABLE = NetConditions(delay_s=(0.001, 0.027), request_loss=0.1, reply_loss=0.1)
 """The labs' unreliable network: requests take 0 to 26 ms and a tenth is lost, as is a tenth of the replies."""
-LONG_REORDERING = replace(UNRELIABLE, reply_reorder=2 / 3)
-"""The same, with the labs' long reordering."""
-LONG_DELAYS = replace(RELIABLE, unreachable_s=(0.0005, 7.0))
 
 
 class SimHost:

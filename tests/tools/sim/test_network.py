@@ -12,8 +12,9 @@ import trio
 
 from shardkv.raftlog.messages import Envelope, Heartbeat, HeartbeatReply
 from shardkv.raftlog.net.base import CallFailed, RpcClient
-from shardkv.tools.sim.network import LONG_DELAYS, LONG_REORDERING, RELIABLE, UNRELIABLE, NetConditions
+from shardkv.tools.sim.network import RELIABLE, UNRELIABLE, NetConditions
 from tests.raftlog.net.worlds import GID, Inbox, Requests, SimWorld, play_sim
+from tests.tools.sim.lab_networks import LONG_DELAYS, LONG_REORDERING
 
 
 async def fails(rpc: RpcClient, address: str, *, timeout_s: float = 100.0) -> CallFailed:
