@@ -11,12 +11,38 @@ from typing import Any, Self, TypeVar
 import trio
 
 import shardkv
-from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import ControllerClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.tools.cluster.local import END_S, USABLE_S, ClusterError, Layout, LocalCluster, UpReport, WrongCall
+from shardkv.tools.cluster.peer_calls import network
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.cluster.settings import share_token
+from shardkv.tools.cluster.settings import Manifest, share_token
+from shardkv.tools.inspect.reader import Unreadable, peer_info
 from shardkv.tools.legacy.names import layout_fields, with_old_members
 
 T = TypeVar("T")
+
+
+class _ConnectsForEachCall(ControllerClient):
+    """Holds no connection between its calls. So it needs no `async with`, and works in any event loop."""
+
+    def __init__(self, manifest: Manifest) -> None:
+        super().__init__(TcpRpcClient(), manifest.controllers)  # which is never opened
+        self._manifest = manifest
+        self._sent = 0
+
+    @property
+    def requests_sent(self) -> int:
+        """See `ControllerClient`."""
+        return self._sent
+
+    async def _call(self, *args: Any, **options: Any) -> Any:
+        async with network(self._manifest.cluster, self._manifest.token) as rpc:
+            try:
+                return await ControllerClient(rpc, self._manifest.controllers)._call(*args, **options)
+            finally:
+                self._sent += rpc.requests_sent
 
 
 @LocalCluster.register  # it was one in the first release
@@ -47,6 +73,28 @@ class ProcessCluster:
     def client(self, **options: Any) -> AbstractAsyncContextManager[shardkv.Client]:
         """Connect a client: `async with cluster.client() as kv`. The options are those of `shardkv.connect`."""
         return shardkv.connect(self.controllers, **options)
+
+    def controller_client(self) -> ControllerClient:
+        """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing."""
+        return _ConnectsForEachCall(self._local.manifest)
+
+    async def stored_config(self, name: str) -> ShardConfig:
+        """The configuration that one controller peer would recover from its own disk, whether it runs or is dead. No peer
+        is asked. A running peer may take two seconds to store that a change is committed.
+
+        Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read.
+        """
+        if name not in (controllers := self.addresses(0)):
+            raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
+        try:
+            info = await trio.to_thread.run_sync(peer_info, self.folder / name)
+        except Unreadable as error:
+            raise ClusterError(error.message) from error
+        config = info["config_committed"]
+        if config is None or "damaged" in config:
+            why = config["damaged"] if config else info["without_state"] or "it stores none"
+            raise ClusterError(f"{name} has no configuration that can be read: {why}")
+        return ShardConfig.from_json(config["json"])
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `await work(*args)` in a test without `async`."""

@@ -1,0 +1,44 @@
+"""`ProcessCluster` and its controllers. The README's test kills one of them."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv import Refused
+from shardkv.testing import ProcessCluster, ProcessGroup
+from shardkv.tools.cluster.local import ClusterError
+from tests.tools.machines.test_machine_cluster import Bank
+
+pytestmark = pytest.mark.process
+
+
+@pytest.mark.parametrize("store", ["kvsrv", pytest.param("kvraft", marks=pytest.mark.system)])
+def test_the_configuration_is_changed_and_read_from_a_disk_without_async(tmp_path: Path, store: str) -> None:
+    with ProcessCluster(tmp_path, ctrl_peers=1, groups=2, replicas=1, store=store, shards=4) as cluster:
+        control = cluster.controller_client()
+        assert cluster.run(control.leave, [2]) == 2  # each `run` has an event loop of its own
+        config = cluster.run(control.query)
+        assert config.shards == (1, 1, 1, 1) and control.requests_sent >= 2
+        with pytest.raises(Refused):
+            cluster.run(control.move, 0, 7)
+        cluster.run(cluster.stop, "server-0-0")
+        assert cluster.run(cluster.stored_config, "server-0-0") == config
+        with pytest.raises(ClusterError, match="'server-1-0' is no controller: the controllers are server-0-0"):
+            cluster.run(cluster.stored_config, "server-1-0")
+        for gone in ("server-0-0/state", "server-0-0"):
+            shutil.rmtree(tmp_path / gone)
+            with pytest.raises(ClusterError, match="server-0-0"):
+                cluster.run(cluster.stored_config, "server-0-0")
+
+
+@pytest.mark.system
+async def test_a_group_of_ones_own_machine_has_no_configuration(tmp_path: Path) -> None:
+    async with ProcessGroup(tmp_path, Bank, replicas=1) as group:
+        with pytest.raises(ClusterError, match="server-0-0"):
+            await group.stored_config("server-0-0")
+        with trio.fail_after(20), pytest.raises(Refused):
+            await group.controller_client().query()
