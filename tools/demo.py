@@ -11,6 +11,9 @@ Then the killed peer starts again. It has recovered only if all this is true:
 * It has the same state hash as its peers at the same position.
 * Another controller is killed, so that a majority needs the restarted peer. A query and a change still succeed.
 
+What it has recovered is read from its directory while it is dead: the snapshot in state/, and the entries after it that
+log/ knows to be committed.
+
 At the end, `inspect verify` checks every directory. No peer may have ended except by a kill, or have repaired its
 disk. If the controllers use a kvsrv, there is only one server. It is killed and started again a second later, and the
 join waits for it.
@@ -57,7 +60,11 @@ class DemoFailed(Exception):
 @dataclass
 class DemoResult:
     """The result of one run. The fields are the keys of `demo --json`; times are in seconds. `seconds` and `rpcs`
-    count from the beginning of the test, `ready_seconds` and `ready_rpcs` without the set-up."""
+    count from the beginning of the test, `ready_seconds` and `ready_rpcs` without the set-up.
+
+    The killed peer had configuration `recovered_config` on its disk: from its snapshot at `snapshot_index`, plus
+    `replayed_entries` of its log. They are None if the run did not get so far; the last two also for a kvsrv.
+    """
 
     passed: bool = False
     peers: int = 0
@@ -71,12 +78,24 @@ class DemoResult:
     ops: int = 0
     query_seconds: float = 0.0
     recovered: bool = False
+    recovered_config: int | None = None
+    snapshot_index: int | None = None
+    replayed_entries: int | None = None
     startup_seconds: float = 0.0
     recovery_seconds: float = 0.0
     total_seconds: float = 0.0
     killed: str = ""
     findings: list[str] = field(default_factory=list)
     error: str = ""
+
+    def recovery(self) -> str:
+        """What the killed peer has recovered, in words."""
+        what = f"{self.killed} recovered configuration {self.recovered_config} from its own disk"
+        if self.snapshot_index is None:
+            return what
+        empty = "" if self.snapshot_index else " (empty)"
+        entries = f"{self.replayed_entries} {'entry' if self.replayed_entries == 1 else 'entries'}"
+        return f"{what}: snapshot at index {self.snapshot_index}{empty}, plus {entries}"
 
 
 @dataclass
@@ -266,12 +285,14 @@ async def _recover(at: DemoRun, victim: str) -> None:
     cluster, tell = at.cluster, at.tell
     dead = await trio.to_thread.run_sync(peer_info, cluster.folder / victim)
     began = time.monotonic()
+    tell(f"starting {victim} again")
     await cluster.start(victim)
     said = await _recovered_event(cluster, victim)
     for key in ("last", "term", "applied", "config"):
         if said.get(key) != dead.get(key):
             raise DemoFailed(f"{victim} recovered {key} {said.get(key)}, its dead directory had {dead.get(key)}")
-    tell(f"{victim} is back: from its disk, term {said['term']}, last entry {said['last'][0]}:{said['last'][1]}")
+    note_recovery(at.outcome, dead)
+    tell(at.outcome.recovery())
     await _same_state(at)
     at.outcome.recovery_seconds = time.monotonic() - began
     tell("caught up: all controller peers have the same state hash at the same applied position")
@@ -286,6 +307,14 @@ async def _recover(at: DemoRun, victim: str) -> None:
     await check_gets_uncounted(at)
     tell("a query and a change succeed with it")
     at.outcome.recovered = True
+
+
+def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
+    """Put into the result what a peer recovers. `dead` is what `inspect info` has read from its directory."""
+    outcome.recovered_config = dead["config_committed"]["num"]
+    if dead["store"] == "kvraft":
+        _, outcome.snapshot_index = dead["applied"]
+        outcome.replayed_entries = max(dead["commit"] - dead["applied"][1], 0)
 
 
 async def check_gets_uncounted(at: DemoRun) -> None:
@@ -347,4 +376,5 @@ async def _kvsrv_scenario(at: DemoRun) -> None:
     said = await _recovered_event(cluster, victim)
     if said["config"] != dead["config"]:
         raise DemoFailed(f"{victim} recovered configuration {said['config']}, its dead directory had {dead['config']}")
+    note_recovery(outcome, dead)
     outcome.recovered = True

@@ -8,25 +8,18 @@ import tempfile
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from shardkv.tools.cli.common import json_option, put_out, put_table, run
 from shardkv.tools.failure import NEGATIVE, fail
 
-OTHERS = {
-    3: (
-        ("a Go solution, in memory", "4.6-5.0", "1330-1361", "2.9", "1272-1289"),
-        ("the write-up, in memory", "32.4", "9007", "-", "-"),
-    ),
-    5: (
-        ("a Go solution, in memory", "4.3-4.9", "1738-1786", "-", "-"),
-        ("the write-up, in memory", "51.2", "9580", "-", "-"),
-    ),
-}
-"""For comparison, by the number of controllers: who, then seconds and requests from the beginning of the test, and
-from ready."""
+if TYPE_CHECKING:
+    from shardkv.tools.demo import DemoResult
+
+PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
+"""The seconds and requests that the write-up has published (docs/5d.md), by the number of controllers."""
 
 
 @click.command()
@@ -54,7 +47,8 @@ def demo(
     Example: shardkv demo --peers 3 --down leader
     --json: one object per run: passed peers store down lease_reads seconds rpcs (from the beginning of the test, as published
     figures are) ready_seconds ready_rpcs (from when every group has a leader) ops query_seconds recovered startup_seconds
-    recovery_seconds total_seconds killed findings error. Exit code 1 if a run did not pass.
+    recovery_seconds total_seconds killed recovered_config snapshot_index replayed_entries (what was on the disk of the killed
+    peer) findings error. Exit code 1 if a run did not pass.
     """
     if store == "kvsrv" and peers is not None:
         fail("--peers needs --store kvraft: a kvsrv is a single server", 2)
@@ -62,12 +56,12 @@ def demo(
     outcomes = [_one(count, store, down, lease_reads, keep, html, as_json) for count in counts]
     if not as_json:
         _table(outcomes)
-    sys.exit(0 if all(outcome["passed"] for outcome in outcomes) else NEGATIVE)
+    sys.exit(0 if all(outcome.passed for outcome in outcomes) else NEGATIVE)
 
 
 def _one(
     peers: int, store: str, down: str, lease_reads: bool, keep: bool, html: Path | None, as_json: bool
-) -> dict[str, Any]:
+) -> DemoResult:
     from shardkv.tools.demo import run_demo, write_page
 
     folder = Path(tempfile.mkdtemp(prefix="shardkv-demo-"))
@@ -83,7 +77,7 @@ def _one(
         click.echo(f"Test (5D): Config with one peer down, {down} of {peers} {store} (real processes, real disks)...")
     how: dict[str, Any] = {"peers": peers, "store": store, "down": down, "lease_reads": lease_reads, "tell": tell}
     try:
-        outcome = asdict(run(lambda: run_demo(folder / "cluster", **how)))
+        outcome = run(lambda: run_demo(folder / "cluster", **how))
     except KeyboardInterrupt:
         if not keep:
             shutil.rmtree(folder, ignore_errors=True)
@@ -92,40 +86,44 @@ def _one(
         try:
             write_page(html, folder / "cluster", told)
         except OSError as error:
-            outcome["findings"].append(f"{html} cannot be written: {error.strerror}")
-            outcome["passed"] = False
-    if outcome["passed"] and not keep:
+            outcome.findings.append(f"{html} cannot be written: {error.strerror}")
+            outcome.passed = False
+    if outcome.passed and not keep:
         shutil.rmtree(folder, ignore_errors=True)
     if as_json:
-        put_out({k: round(v, 4) if isinstance(v, float) else v for k, v in outcome.items()})
+        put_out({k: round(v, 4) if isinstance(v, float) else v for k, v in asdict(outcome).items()})
     else:
-        word = "... Passed --" if outcome["passed"] else "... FAILED --"
-        times = f"time {outcome['seconds']:4.1f}s #peers {peers} #RPCs {outcome['rpcs']:5d} #Ops {outcome['ops']:4d}"
+        word = "... Passed --" if outcome.passed else "... FAILED --"
+        times = f"time {outcome.seconds:4.1f}s #peers {peers} #RPCs {outcome.rpcs:5d} #Ops {outcome.ops:4d}"
         click.echo(f"  {word}  {times}")
-    for problem in [outcome["error"], *outcome["findings"]]:
+    for problem in [outcome.error, *outcome.findings]:
         if problem:
             click.echo(f"shardkv demo: {problem}", err=True)
-    if not outcome["passed"]:
+    if not outcome.passed:
         click.echo(f"shardkv demo: the directories are kept in {folder}", err=True)
     return outcome
 
 
-def _table(outcomes: list[dict[str, Any]]) -> None:
-    """Each run beside the results of others, measured by the same clocks."""
+def _table(outcomes: list[DemoResult]) -> None:
+    """What each run has measured, beside the published figures."""
     from rich.table import Table
 
     table = Table("peers", "", "s", "requests", "s from ready", "requests")
     for outcome in outcomes:
-        clocks = [(outcome["seconds"], outcome["rpcs"]), (outcome["ready_seconds"], outcome["ready_rpcs"])]
-        figures = [text for seconds, rpcs in clocks for text in (f"{seconds:.2f}", str(rpcs))]
-        table.add_row(str(outcome["peers"]), f"this run, {outcome['down']} down", *figures)
-        for row in OTHERS.get(outcome["peers"], ()):
-            table.add_row("", *row)
+        clocks = [(outcome.seconds, outcome.rpcs), (outcome.ready_seconds, outcome.ready_rpcs)]
+        figures = [text if rpcs else "-" for seconds, rpcs in clocks for text in (f"{seconds:.2f}", str(rpcs))]
+        down = "server" if outcome.store == "kvsrv" else outcome.down
+        table.add_row(str(outcome.peers), f"this run, {down} down" if outcome.passed else "this run, FAILED", *figures)
+        if outcome.peers in PUBLISHED:
+            table.add_row("", "the write-up, published", *PUBLISHED[outcome.peers], "-", "-")
         table.add_section()
     put_table(table)
     click.echo("s: from the beginning of the test, set-up included; from ready: from when every group has a leader")
+    if any(outcome.peers in PUBLISHED for outcome in outcomes):
+        click.echo("published: not measured here; Go code in one process, in memory, on another machine (docs/5d.md)")
     for outcome in outcomes:
-        query, back = outcome["query_seconds"] * 1000, outcome["recovery_seconds"]
-        click.echo(
-            f"{outcome['peers']} peers: the query took {query:.1f} ms, the killed peer was back after {back:.2f} s"
-        )
+        if outcome.recovered:
+            peers = f"{outcome.peers} peer{'s' * (outcome.peers > 1)}"
+            query, back = outcome.query_seconds * 1000, outcome.recovery_seconds
+            click.echo(f"{peers}: the query took {query:.1f} ms, the killed peer was back after {back:.2f} s")
+            click.echo(f"{peers}: {outcome.recovery()}")
