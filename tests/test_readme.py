@@ -1,4 +1,5 @@
-"""Every command of the README is executed, in its order, as a new user would type it."""
+"""Every command of the README is executed, in its order, as a new user would type it. Its test can fail, and its
+figures and its picture are those of the pages and of the demo."""
 
 from __future__ import annotations
 
@@ -10,6 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from tests.measure import demo_picture
+from tests.tools.installed import copy_without_links
 
 ROOT = Path(__file__).resolve().parent.parent
 LIMIT_S = 90.0
@@ -37,14 +41,14 @@ class Shell:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.environment = {**{k: v for k, v in os.environ.items() if not k.startswith("SHARDKV_")}, "PATH": path}
 
-    def run(self, line: str, code: int = 0) -> None:
+    def run(self, line: str, code: int = 0) -> str:
         if line.endswith("&"):
             words = line.rstrip("& ").split()
             quiet = subprocess.DEVNULL
             self.background.append(
                 subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=quiet, stderr=quiet)
             )
-            return
+            return ""
         done = subprocess.run(
             ["bash", "-c", line],
             cwd=self.folder,
@@ -56,6 +60,7 @@ class Shell:
             timeout=LIMIT_S,
         )
         assert done.returncode == code, f"{line}: exit code {done.returncode}\n{done.stdout}"
+        return done.stdout
 
     def end(self) -> None:
         for process in self.background:
@@ -73,6 +78,13 @@ def typed(page: str) -> list[str]:
     return [line for line in lines if not line.startswith("export PATH")]
 
 
+def shell_in(folder: Path) -> Shell:
+    """Its pytest keeps the clusters in the folder, too."""
+    shell = Shell(folder)
+    shell.environment["PYTEST_ADDOPTS"] = f"--basetemp {folder / 'pytest'}"
+    return shell
+
+
 @pytest.mark.process
 @pytest.mark.system  # several real processes, for ten seconds
 def test_what_the_readme_says_works(tmp_path: Path) -> None:
@@ -83,7 +95,8 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
     assert made and all(f"\n{line.split()[1]}:" in targets for line in made)  # run by .ci/run and test_setup
     lines = [line for line in lines if line not in made]
     assert any("peer kill" in line for line in lines) and any("inspect" in line for line in lines)
-    shell = Shell(tmp_path)
+    assert "pytest test_crash.py" in lines
+    shell = shell_in(tmp_path)
     for name, text in SAVED.findall(page):
         (tmp_path / name).write_text(text)
     try:
@@ -91,3 +104,51 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
             shell.run(line)
     finally:
         shell.end()
+
+
+@pytest.mark.process
+@pytest.mark.system
+def test_its_crash_test_fails_if_the_peer_does_not_come_back(tmp_path: Path) -> None:
+    """The other controllers have the new configuration. So the test must look at that one peer."""
+    (test,) = blocks((ROOT / "README.md").read_text(), "python")
+    for right, wrong in (("await cluster.start(peer)", "pass"), ("fail_after(30)", "fail_after(3)")):
+        assert test.count(right) == 1
+        test = test.replace(right, wrong)
+    (tmp_path / "test_crash.py").write_text(test)
+    assert "TooSlowError" in shell_in(tmp_path).run("pytest test_crash.py", code=1)
+
+
+@pytest.mark.process
+@pytest.mark.system
+@pytest.mark.long  # pip installs all that shardkv needs
+def test_it_leads_from_an_empty_folder_to_the_demo_and_a_passing_test(tmp_path: Path) -> None:
+    if subprocess.run([sys.executable, "-c", "import ensurepip"], capture_output=True).returncode:
+        pytest.skip("python3-venv is not installed")
+    page = (ROOT / "README.md").read_text()
+    copy_without_links(tmp_path / "shardkv")
+    (folder := tmp_path / "mine").mkdir()
+    shell = shell_in(folder)
+    shell.environment.pop("PYTHONPATH", None)
+    (block,) = blocks(page, "console")
+    make, activate, *lines = commands(block)
+    shell.run(make)
+    ((name, test),) = SAVED.findall(page)
+    (folder / name).write_text(test)
+    lines += ["command -v shardkv pytest", f"pytest {name}"]
+    said = "".join(shell.run(f"{activate} && {line}") for line in lines)
+    assert said.count(f"{folder}/.venv/bin/") >= 2 and said.count("... Passed --") == 2 and "1 passed" in said
+
+
+def test_its_figures_are_those_of_the_pages_that_it_links() -> None:
+    section = (ROOT / "README.md").read_text().partition("\nMeasured on ")[2].partition("\n## ")[0]
+    claims = section.split("\n* ")[1:]
+    assert len(claims) == 3
+    for claim in claims:
+        (link,) = re.findall(r"\]\(([^)#]+)[^)]*\)", claim)
+        figures = re.findall(r"\d[\d,.]*\d", re.sub(r"\]\([^)]*\)", "", claim))
+        assert figures and set(figures) <= set(re.findall(r"\d[\d,.]*\d", (ROOT / link).read_text())), claim
+
+
+def test_its_picture_is_a_run_that_passed_and_loads_nothing() -> None:
+    for svg in (demo_picture.PICTURE.read_text(encoding="utf-8"), demo_picture.picture("... Passed --")):
+        assert "Passed" in svg and re.findall(r"\w+://[^\s\"]+", svg) == ["http://www.w3.org/2000/svg"]
