@@ -13,6 +13,7 @@ from shardkv.client.api import find_token
 from shardkv.protocol import COMMAND_BYTES_MAX, Code
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessGroup, Simulation, start_group
+from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
 from shardkv.tools.machines.client import CommandClient
 from tests.tools.machines.test_machine_cluster import Bank
 
@@ -67,3 +68,18 @@ async def test_only_a_reply_that_says_so_means_no_effect(reply, error) -> None:
 
     with pytest.raises(error):
         await CommandClient(Answers(), ["a"], Random(1)).once(b"")
+
+
+async def test_the_client_of_a_chaos_run_counts_what_once_returns_or_raises() -> None:
+    replies = [b"done", [Code.MAYBE, "the peer stops"]]
+
+    class Answers:
+        async def call(self, *args, **options):
+            return replies.pop(0)
+
+    meter = Meter()
+    client = MachineClient(Answers(), LoadClient("client-1", ["a"], {}, Random(1), meter))
+    assert await client.once(b"") == b"done"
+    with pytest.raises(Maybe):
+        await client.once(b"")
+    assert (meter.acknowledged, meter.failed) == (1, 1)
