@@ -312,9 +312,7 @@ async def _recover(at: DemoRun, victim: str) -> None:
 def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
     """Put into the result what a peer recovers. `dead` is what `inspect info` has read from its directory."""
     outcome.recovered_config = dead["config_committed"]["num"]
-    if dead["store"] == "kvraft":
-        _, outcome.snapshot_index = dead["applied"]
-        outcome.replayed_entries = max(dead["commit"] - dead["applied"][1], 0)
+    outcome.snapshot_index, outcome.replayed_entries = dead["recovers"]["snapshot"], dead["recovers"]["entries"]
 
 
 async def check_gets_uncounted(at: DemoRun) -> None:

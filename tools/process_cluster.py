@@ -94,6 +94,8 @@ class ProcessCluster:
         if config is None or "damaged" in config:
             why = config["damaged"] if config else info["without_state"] or "it stores none"
             raise ClusterError(f"{name} has no configuration that can be read: {why}")
+        if config["num"] == 0:  # it is not stored
+            return ShardConfig.initial(self._local.manifest.shards)
         return ShardConfig.from_json(config["json"])
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:

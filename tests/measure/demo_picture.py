@@ -19,7 +19,7 @@ from rich.text import Text
 
 PICTURE = Path(__file__).resolve().parents[2] / "docs" / "demo.svg"
 ARGUMENTS = ("demo", "--peers", "3")
-COLUMNS = 112
+COLUMNS = 116
 
 
 def on_a_terminal() -> tuple[int, str]:

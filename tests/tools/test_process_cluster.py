@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv import Refused
+from shardkv import Refused, ShardConfig
 from shardkv.testing import ProcessCluster, ProcessGroup
 from shardkv.tools.cluster.local import ClusterError
 from tests.tools.machines.test_machine_cluster import Bank
@@ -42,3 +42,9 @@ async def test_a_group_of_ones_own_machine_has_no_configuration(tmp_path: Path) 
             await group.stored_config("server-0-0")
         with trio.fail_after(20), pytest.raises(Refused):
             await group.controller_client().query()
+
+
+def test_a_controller_that_has_never_run_has_configuration_0(tmp_path: Path) -> None:
+    cluster = ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1, shards=4)
+    cluster._local.prepare(cluster.layout)
+    assert cluster.run(cluster.stored_config, "server-0-0") == ShardConfig.initial(4)

@@ -21,18 +21,17 @@ def printed(outcome: DemoResult, monkeypatch: pytest.MonkeyPatch, tmp_path) -> s
 
 
 @pytest.mark.parametrize(
-    ("applied", "commit", "words"),
+    ("snapshot", "entries", "words"),
     [
-        (16, 19, "snapshot at index 16, plus 3 entries"),
+        (16, 3, "snapshot at index 16, plus 3 entries"),
         (0, 1, "snapshot at index 0 (empty), plus 1 entry"),
-        (16, 15, "snapshot at index 16, plus 0 entries"),  # the stored commit index may be behind the snapshot
     ],
 )
-def test_it_prints_its_figures_the_published_ones_and_what_was_recovered(applied, commit, words, monkeypatch, tmp_path):
+def test_it_prints_its_figures_the_published_ones_and_what_was_recovered(
+    snapshot, entries, words, monkeypatch, tmp_path
+):
     outcome = DemoResult(True, 3, "kvraft", "leader", seconds=2.5, rpcs=800, recovered=True, killed="server-0-2")
-    note_recovery(
-        outcome, {"store": "kvraft", "applied": [1, applied], "commit": commit, "config_committed": {"num": 7}}
-    )
+    note_recovery(outcome, {"recovers": {"snapshot": snapshot, "entries": entries}, "config_committed": {"num": 7}})
     text = printed(outcome, monkeypatch, tmp_path)
     assert "this run, leader down 2.50 800" in text and "the write-up, published 32.4 9007" in text
     assert f"server-0-2 recovered configuration 7 from its own disk: {words}" in text
