@@ -23,6 +23,7 @@ from tests.tidy_rules import (
     no_sleep_in_tests,
     nothing_is_unpickled_or_evaluated,
     nothing_left_for_later,
+    nothing_unpublished_is_cited,
     one_module_imports_lmdb,
     only_its_command_imports_the_migration,
     pure_modules_are_pure,
@@ -74,7 +75,7 @@ def test_a_tree_without_violations_passes_every_rule(tmp_path: Path) -> None:
     tree = plant(
         tmp_path,
         {
-            "README.md": "Run it in ./work/ or under $HOME/root/ as you like.\n",
+            "README.md": "Run it in ./work/ or under $HOME/root/ as you like. See etcd-io/etcd#14370.\n",
             "raftlog/core.py": (
                 '"""Pure."""\nimport random\nfrom shardkv.raftlog import types\nfrom .log import x\n'
                 "def _pick(rng: random.Random) -> float:\n    return rng.random()\n"
@@ -247,6 +248,10 @@ PLANTS: list[tuple[Rule, Files, str]] = [
     (no_registry_host, {"Makefile": "a:\n\tpip -i https://" + "pypi." + "org/x\n"}, "Makefile:2:"),
     (nothing_left_for_later, {"store/a.py": HEAD + "# TO" + "DO: later\n"}, "store/a.py:2:"),
     (nothing_left_for_later, {"docs/a.md": "FIX" + "ME\n"}, "docs/a.md:1:"),
+    (nothing_unpublished_is_cited, {"store/a.py": HEAD + "# See Issue" + " 13, point 6.\n"}, "store/a.py:2:"),
+    (nothing_unpublished_is_cited, {"tests/a.py": "SOURCE = 'lessons" + " 27'\n"}, "tests/a.py:1:"),
+    (nothing_unpublished_is_cited, {"docs/a.md": "As design" + ".md says.\n"}, "docs/a.md:1:"),
+    (nothing_unpublished_is_cited, {"docs/a.md": "Found by an independent" + " review.\n"}, "docs/a.md:1:"),
 ]
 
 

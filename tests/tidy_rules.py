@@ -486,6 +486,10 @@ REGISTRY_HOST = re.compile(
     )
 )
 LEFT_FOR_LATER = re.compile(r"\b(?:" + "|".join(["TO" + "DO", "FIX" + "ME", "X" * 3]) + r")\b")
+# What a reader of the repository cannot open. A public report is cited with its project, as in etcd-io/etcd#14370.
+UNPUBLISHED = re.compile(
+    r"\b(?:(?:issue|lesson)s? #?\d+|(?:design|lessons|structure)\.md|(?:independent|security) review)\b", re.IGNORECASE
+)
 
 
 def no_path_of_one_machine(tree: Tree) -> list[str]:
@@ -498,6 +502,10 @@ def no_registry_host(tree: Tree) -> list[str]:
 
 def nothing_left_for_later(tree: Tree) -> list[str]:
     return lines_with(tree, LEFT_FOR_LATER, "something left for later")
+
+
+def nothing_unpublished_is_cited(tree: Tree) -> list[str]:
+    return lines_with(tree, UNPUBLISHED, "give the fact itself; a reader cannot open this")
 
 
 def lines_with(tree: Tree, pattern: re.Pattern[str], what: str) -> list[str]:
@@ -523,4 +531,5 @@ RULES: tuple[Rule, ...] = (
     no_path_of_one_machine,
     no_registry_host,
     nothing_left_for_later,
+    nothing_unpublished_is_cited,
 )
