@@ -42,9 +42,10 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.cluster.settings import share_token
-from shardkv.tools.inspect.reader import findings, peer_info
+from shardkv.tools.inspect.reader import peer_info
 from shardkv.tools.inspect.timeline import Event, configurations, events, read_traces
 from shardkv.tools.inspect.timeline_page import page
+from shardkv.tools.inspect.verdict import findings
 
 KEYS = 60
 QUERY_LIMIT_S = 2.0

@@ -37,15 +37,16 @@ from shardkv.tools.sim.world import SimWorld, simulate
 # --- from simulated disks to directories -----------------------------------------------------------------------------
 
 
-def write_directories(world: SimWorld, folder: Path) -> list[Path]:
+def write_directories(world: SimWorld, cluster: SimCluster, folder: Path) -> list[Path]:
     """Write the directory of every peer below `folder`, as if all peers stopped now. Raises `CannotOpen` if one
     exists already."""
-    cluster = world.rng("cluster id").randbytes(16)
+    cluster_id = world.rng("cluster id").randbytes(16)
     made = []
     for (host, kind), disk in sorted(world._disks.items()):
         directory = folder / host
         _, gid, peer = host.split("-")
-        stamp = Stamp(kind, cluster, int(gid), int(peer), incarnation=1, version=format_of(LEVEL))
+        incarnation = cluster.group(int(gid))._incarnations[int(peer)]
+        stamp = Stamp(kind, cluster_id, int(gid), int(peer), incarnation, version=format_of(LEVEL))
         LmdbEngine.create(directory / kind, tuple(disk.tables), stamp, lambda txn, disk=disk: _fill(txn, disk))  # type: ignore[misc]
         if directory not in made:
             made.append(directory)
@@ -109,7 +110,7 @@ def make(name: str, folder: Path) -> list[Path]:
         await puts(cluster, "morning", 20)
         await trio.sleep(1.0)
         await story.play(world, cluster)
-        return write_directories(world, folder)
+        return write_directories(world, cluster, folder)
 
     made = simulate(body, seed=story.seed)
     story.damage(folder)

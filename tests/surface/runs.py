@@ -213,6 +213,9 @@ def _accidents(run: Runner) -> None:
         run(f"inspect replay {peer} --to-index 4 {options} --json")
     for line in ("verify", "timeline", "shiviz", "config-history"):
         run(f"inspect {line} killed-in-a-move --json")
+    run("inspect verdict killed-in-a-move --json")
+    run("inspect verdict flipped-bit --json", "something is wrong")
+    run("inspect verdict none-such --json", "nothing to read")
     run("inspect diff partitioned-leader --group 1 --merge --json")
     run("inspect timeline partitioned-leader --json")
     (found,) = run("inspect verify flipped-bit --json", "something is wrong")

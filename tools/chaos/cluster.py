@@ -24,7 +24,7 @@ from shardkv.tools.cluster import peer_calls
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.cluster.settings import Manifest, share_token
-from shardkv.tools.inspect import reader
+from shardkv.tools.inspect import reader, verdict
 from shardkv.tools.inspect.timeline import read_trace
 from shardkv.tools.proxy import Proxy, behind_proxy
 
@@ -253,7 +253,7 @@ def judge_directories(cluster: LocalCluster) -> tuple[str, list[str]]:
     directories = [cluster.folder / name for name in manifest.names()]
     wrong = [
         f"inspect verify: {place}: {finding}"
-        for place, findings in reader.findings(directories).items()
+        for place, findings in verdict.findings(directories).items()
         for finding in findings
     ]
     wrong += [f"{place.name} saw its group contradict its own history" for place in directories if saw_fork(place)]

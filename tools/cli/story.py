@@ -20,7 +20,7 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     Without arguments, list the accidents. The same accident always creates the same records.
 
     \b
-    Example: shardkv story lost-vote lost-vote && shardkv inspect verify lost-vote
+    Example: shardkv story lost-vote lost-vote && shardkv inspect lost-vote
     --json: name, title, directories [path]; without arguments a line with name and title each.
     """
     from shardkv.tools.stories import STORIES, make

@@ -6,7 +6,7 @@ reads:
     reader                    asks: it starts the process below, or `remote` for a running peer
     verbs                     the process that reads, and its table of questions
     directory                 opens the environments of a peer
-    info, log, state, replay, verify, traces, export, repair                  answer the questions
+    info, log, state, replay, verify, survey, traces, export, repair                  answer the questions
 
-`cross_check`, `diff`, `timeline` and `shiviz` put the answers of several peers together.
+`verdict`, `commitment`, `diff`, `timeline` and `shiviz` put the answers of several peers together.
 """

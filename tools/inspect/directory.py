@@ -222,6 +222,8 @@ def open_peer(directory: Path, *, mixed: bool = False) -> Iterator[OpenPeer]:
             probe = _opened(probing, paths["state"], ("meta",))
             with probe.read() as txn:
                 stamps["state"] = read_stamp(txn, str(paths["state"]))
+                if "log" not in paths and txn.get("meta", b"slot") is not None:  # a kvsrv has no slots
+                    raise NotThere(f"{directory}: log/ is missing, and with it the peer's votes and entries")
         if not mixed and (wrong := mismatch(stamps)):
             raise TwoPeers(wrong)
         tables = tables_of(stamps["state"], with_log="log" in paths)

@@ -14,17 +14,16 @@ import os
 import re
 import shutil
 import signal
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing
 from fcntl import F_SETPIPE_SZ, fcntl
-from itertools import count, takewhile
+from itertools import count
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, warn
-from shardkv.tools.inspect.cross_check import cross_check
 from shardkv.tools.inspect.words import Row
 
 PIPE_BYTES = 1 << 20
@@ -150,36 +149,3 @@ def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
         for answer in answers:
             for _ in answer:  # only at its end it says whether all of it could be read
                 pass
-
-
-# --- verify ----------------------------------------------------------------------------------------------------------
-
-
-def verify_places(
-    places: Sequence[Path], progress: Callable[[int, int], None] = lambda done, total: None
-) -> Iterator[Row]:
-    """What is wrong: {place, findings, opened} for each place, then for all of them together. `opened` is false if
-    there was nothing to read. `progress` gets how many records of a place are checked, and of how many."""
-    reports: list[Row] = []
-    rest = [str(place) for place in places]
-    while rest:
-        batch = list(takewhile(lambda place: not is_address(place), rest)) or rest[:1]
-        left = iter(batch)
-        try:
-            for answer in ask("verify", *batch, compared=len(places) > 1):
-                if "total" in answer:
-                    progress(answer["done"], answer["total"])
-                    continue
-                reports.append({"place": next(left), **answer})
-                yield reports[-1]
-        except Unreadable as error:  # because of the directory that it was reading
-            opened = error.exit_code != UNREACHABLE
-            reports.append({"place": next(left, "all together"), "findings": [error.why], "opened": opened})
-            yield reports[-1]
-        rest = [*left, *rest[len(batch) :]]
-    yield from cross_check(reports)
-
-
-def findings(places: Sequence[Path]) -> dict[str, list[str]]:
-    """The places with something wrong, and what it is."""
-    return {found["place"]: found["findings"] for found in verify_places(places) if found["findings"]}

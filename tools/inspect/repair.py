@@ -61,7 +61,8 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.directory import environments, structure_findings, tables_of
 from shardkv.tools.inspect.export import Record, make_environment, must_be_new, new_directory
-from shardkv.tools.inspect.verify import NO_STATE, record_name, verify_peer
+from shardkv.tools.inspect.facts import NO_STATE
+from shardkv.tools.inspect.verify import record_name, verify_peer
 from shardkv.tools.inspect.words import Row, position
 
 SUMMARY_FILE = "repair.json"

@@ -45,14 +45,13 @@ from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect import info
 from shardkv.tools.inspect.directory import OpenPeer, open_log
 from shardkv.tools.inspect.log import digest, entries
+from shardkv.tools.inspect.survey import MAY_MOVE
 from shardkv.tools.inspect.words import Row
 
 BATCH = 512
 """Rows of a sketch in one object."""
 PAST = config_key(0)[: -len("0" * 15)].encode()
 """The prefix of the keys under which the controllers keep old configurations."""
-MOVES = (b"\x86\x10", b"\x86\x11", b"\x85\x12", b"\x83\x13", b"\x83\x14", b"\x85\x10", b"\x85\x11", b"\x84\x12")
-"""How the encoded commands of a shard move begin, the last three at level 1. An entry without any of them is not decoded."""
 
 
 def heading(peer: OpenPeer) -> Row:
@@ -138,7 +137,7 @@ def _told(entry: Entry, gid: int) -> Iterator[Row]:
             case EntryKind.MEMBERSHIP:
                 voters, learners = pack_membership(unpack_membership(loads(entry.data)))[:2]
                 yield {"type": "members", "voters": voters, "learners": learners, "level": entry.level}
-            case EntryKind.COMMAND if gid == 0 or any(mark in entry.data for mark in MOVES):
+            case EntryKind.COMMAND if gid == 0 or MAY_MOVE(entry.data):
                 for operation in decode_operations(entry.data):
                     yield from _command(operation, gid)
 

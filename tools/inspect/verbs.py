@@ -55,6 +55,7 @@ VERBS = {
     "follow": Verb("log:follow"),
     "verify": Verb("verify:verify"),
     "shape": Verb("survey:shape"),
+    "survey": Verb("survey:survey"),
     "sketch": Verb("traces:sketch"),
     "trace": Verb("traces:trace"),
     "get": Verb("state:get"),

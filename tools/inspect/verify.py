@@ -4,7 +4,7 @@ Nothing found means: all pages and records of the files are intact. log/ and sta
 gaps, its terms never decrease, and its end is not lost. base <= applied <= last and commit <= last, with terms that
 fit. The stored hash is that of the stored state, and the counts of each shard are those of its rows and sessions.
 
-`cross_check` then compares the peers, with the digests of committed entries that come from here.
+`verdict` then compares the peers, with the digests of their entries and the facts (`survey`) that come from here.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
 from shardkv.protocol import MAX_KEY_BYTES
-from shardkv.raftlog.codec import CodecError, loads, unpack_entry
+from shardkv.raftlog.codec import MAX_INT, CodecError, loads, unpack_entry
 from shardkv.raftlog.sessions import counters, tally
 from shardkv.raftlog.storage import (
     EMPTY,
@@ -44,12 +45,15 @@ from shardkv.tools.inspect.directory import (
     open_peer,
     structure_findings,
 )
+from shardkv.tools.inspect.facts import HALF_INSTALLED, NO_STATE, damage_in
 from shardkv.tools.inspect.log import digest
 from shardkv.tools.inspect.state import HELD
+from shardkv.tools.inspect.survey import Unapplied, facts
 from shardkv.tools.inspect.verbs import say
 from shardkv.tools.inspect.words import Row, position, shown
 
-NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
+DIGESTS_BYTES = 1 << 16
+"""Digests are passed on in parts of this size."""
 TRIES = 3
 """How often a running peer is checked. Damage on its disk is there each time. What only looks wrong because the peer
 was writing is not."""
@@ -61,7 +65,7 @@ class VerifyReport:
     version.
 
     `owner` is [cluster, group, peer, incarnation], and None if the directory could not be read that far. `digests`
-    are those of the committed entries from index `first` on, as `cross_check.Committed` has them.
+    are those of the entries from index `first` on. If `first` is None, they continue those that were told before.
     """
 
     findings: list[str]
@@ -69,13 +73,19 @@ class VerifyReport:
     owner: tuple[str, int, int, int] | None = None
     first: int | None = None
     digests: bytes = b""
+    facts: Row | None = None
+
+
+Compared = bool | Literal["all", "alone"]
+"""What is wanted besides the findings. "alone": the facts. "all": also the digests of all entries, in parts. True is what
+version 0.2.0 asks for: the digests of the committed entries, at the end."""
 
 
 class _Progress:
     """Counts the records of a peer that are checked. `tell` gets {done, total} now and then."""
 
     def __init__(self, peer: OpenPeer, tell: Callable[[Row], object]) -> None:
-        self._tell = tell
+        self.tell = tell
         self._done = 0
         self._total = record_count(peer)
         if "log" in peer.engines:
@@ -84,18 +94,18 @@ class _Progress:
     def add(self, count: int) -> None:
         """Count this many more records as checked."""
         self._done += count
-        self._tell({"done": self._done, "total": self._total})
+        self.tell({"done": self._done, "total": self._total})
 
 
-def verify(*directories: Path, compared: bool) -> Iterator[Row]:
-    """The fields of `VerifyReport` for each directory, after any number of {done, total}. `compared`: with the digests."""
+def verify(*directories: Path, compared: Compared) -> Iterator[Row]:
+    """The fields of `VerifyReport` for each directory, after any number of {done, total} and {first, digests}."""
     for directory in directories:
         report = verify_peer(directory, say, compared=compared)
         yield {**vars(report), "digests": report.digests.hex()}
 
 
 def verify_peer(
-    directory: Path, tell: Callable[[Row], object] = lambda progress: None, *, compared: bool = False
+    directory: Path, tell: Callable[[Row], object] = lambda progress: None, *, compared: Compared = False
 ) -> VerifyReport:
     """What is wrong with a peer's directory. The digests take a fifth of the time: they are only made if the peer
     will be `compared` with others."""
@@ -111,7 +121,7 @@ def verify_peer(
         return VerifyReport([str(error)], opened=not isinstance(error, NotThere | FormatMismatch))
 
 
-def _check(directory: Path, tell: Callable[[Row], object], compared: bool) -> tuple[VerifyReport, bool]:
+def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:
     """The report, and whether the peer runs."""
     used = [path for path in environments(directory).values() if has_owner(path)]
     report = VerifyReport([text for path in used for text in live_findings(path)])
@@ -124,10 +134,13 @@ def _check(directory: Path, tell: Callable[[Row], object], compared: bool) -> tu
         if not report.findings:
             try:
                 with peer.view() as view:
-                    if view.log is not None:
-                        _check_log(view.log, view.meta, report, progress, compared)
+                    unapplied = (
+                        None if view.log is None else _check_log(view.log, view.meta, report, progress, compared)
+                    )
                     if not report.findings:
                         report.findings += [*_hash(view), *_shards(view)]
+                    if isinstance(compared, str) and not damage_in(report.findings):
+                        report.facts = facts(peer, view, unapplied)
             except (CorruptRecord, CorruptLog, CodecError) as error:
                 report.findings.append(str(error))
         return report, peer.running
@@ -181,7 +194,10 @@ def _what_it_was(kind: str, table: str, record: bytes) -> str:
 # --- the log, and the log against the state --------------------------------------------------------------------------
 
 
-def _check_log(log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: bool) -> None:
+def _check_log(
+    log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Progress, compared: Compared
+) -> Unapplied | None:
+    """Returns what follows the stored state, if it has read that."""
     assert report.owner is not None
     read_boot(log)
     for line in read_journal(log):
@@ -192,16 +208,16 @@ def _check_log(log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Pro
     applied, _, _ = read_applied(meta)
     intent = read_intent(log)
     if intent is not None and intent[0] == applied:
-        report.findings.append(f"a snapshot at {position(applied)} is not installed completely: the next start does it")
-        return
+        report.findings.append(f"a snapshot at {position(applied)} {HALF_INSTALLED}")
+        return None
     hard = read_hard(log)
     base, _ = read_base(log)
     report.first = base.index + 1
-    digests = bytearray()
+    digests, unapplied = bytearray(), Unapplied()
     last = base
     at_applied = base if base.index == applied.index else None
     at_end = base if hard.log_end.index <= base.index else None
-    compared_to = max(hard.commit, applied.index) if compared else 0
+    compared_to = {"all": MAX_INT, True: max(hard.commit, applied.index)}.get(compared, 0)
     for entry in read_entries(log):
         term, index = at = entry.id
         if index != last.index + 1 or term < last.term:
@@ -216,9 +232,15 @@ def _check_log(log: ReadTxn, meta: ReadTxn, report: VerifyReport, progress: _Pro
             at_end = at
         if index <= compared_to:
             digests += digest(entry)
+            if len(digests) >= DIGESTS_BYTES and compared == "all":
+                progress.tell({"first": report.first, "digests": digests.hex()})
+                report.first, digests = None, bytearray()
+        if index > applied.index:
+            unapplied.see(entry)
     else:
         report.findings += _positions(base, applied, at_applied, last, at_end, hard)
     report.digests = bytes(digests)
+    return unapplied
 
 
 def _positions(
@@ -232,10 +254,14 @@ def _positions(
         yield f"the log had reached {position(hard.log_end)}, now it has {position(at_end)} there"
     if applied == ZERO != base:
         yield NO_STATE
+    elif applied.index < base.index:
+        yield f"state/ is older than log/: applied {position(applied)} is before the log's base {position(base)}"
     elif at_applied is None:
-        yield f"applied {position(applied)} is not between the base {position(base)} and the last entry {position(last)}"
+        older = "log/ is older than state/: " if at_end is not None else ""
+        yield f"{older}applied {position(applied)} is after the last entry {position(last)}"
     elif at_applied != applied:
-        yield f"applied is {position(applied)}, but the log has {position(at_applied)} there"
+        older = "log/ is older than state/: " if at_applied.term < applied.term else ""
+        yield f"{older}applied is {position(applied)}, but the log has {position(at_applied)} there"
     if hard.commit > last.index:
         yield f"commit {hard.commit} is after the last entry {position(last)}"
     if hard.term < last.term:

@@ -24,7 +24,7 @@ from shardkv.tools.chaos.run import run_chaos
 from shardkv.tools.checker.history import read_history
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.inspect import reader
+from shardkv.tools.inspect.verdict import findings as findings_in
 from tests.tools.inspect.small_peer import make_peer
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=1, shards=2)
@@ -72,7 +72,7 @@ def test_a_peer_that_dies_without_a_fault_is_a_violation_and_all_directories_are
     outcome = played(tmp_path, watch=watch, faults="pause-leader")
     assert outcome.verdict == VIOLATION
     assert any("server-1-0 ended by itself" in line for line in outcome.findings)
-    assert reader.findings([tmp_path / "cluster" / name for name in ("server-0-0", "server-1-0")]) == {}
+    assert findings_in([tmp_path / "cluster" / name for name in ("server-0-0", "server-1-0")]) == {}
     assert "ended by itself" in page(outcome)
 
 

@@ -36,7 +36,8 @@ from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
-from shardkv.tools.inspect.traces import MOVES, _command
+from shardkv.tools.inspect.survey import MOVES
+from shardkv.tools.inspect.traces import _command
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command, noop
 

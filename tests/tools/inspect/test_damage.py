@@ -17,7 +17,7 @@ from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.directory import environments, open_peer
-from shardkv.tools.inspect.reader import findings, verify_places
+from shardkv.tools.inspect.verdict import findings, verify_places
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, stamp
 

@@ -26,7 +26,7 @@ from shardkv.tools.inspect.export import (
     export_peer,
     import_peer,
 )
-from shardkv.tools.inspect.reader import findings
+from shardkv.tools.inspect.verdict import findings
 from tests.store.boxes import kept_by_lmdb_1
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.small_peer import STATE_TABLES, damage_record, entry, make_peer, stamp

@@ -28,8 +28,8 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import HardState, InitialState, LogId, Mode
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.reader import findings
 from shardkv.tools.inspect.repair import repair_peer
+from shardkv.tools.inspect.verdict import findings
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.made import Made, commands, noop
 from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, damage_record, entry, make_peer

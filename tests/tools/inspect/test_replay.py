@@ -18,8 +18,8 @@ from shardkv.tools.cluster.fork_server import Start
 from shardkv.tools.inspect import state
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.export import export_peer
-from shardkv.tools.inspect.reader import findings
 from shardkv.tools.inspect.replay import Target, replayed
+from shardkv.tools.inspect.verdict import findings
 from tests.tools.inspect.helpers import change, run
 from tests.tools.inspect.made import MEMBERS, Made
 from tests.tools.inspect.played_peer import TABLES, Past, make_past

@@ -13,7 +13,7 @@ from shardkv.machine.versioned import ROWS
 from shardkv.raftlog.storage import LOG_TABLES
 from shardkv.store.lmdb_engine import MAP_SIZE_BYTES, LmdbEngine
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.reader import findings
+from shardkv.tools.inspect.verdict import findings
 from tests.measure.long_log import make_long_log
 from tests.tools.inspect.helpers import change
 from tests.tools.inspect.played_peer import make_past

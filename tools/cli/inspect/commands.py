@@ -1,6 +1,6 @@
 """The command `shardkv inspect`: the table of its commands, and the arguments and options that several of them have.
 
-The commands are in `peer_commands`, `state_commands`, `group_commands` and `file_commands`. Each of them asks another
+The commands are in the other modules of this folder. Each of them asks another
 process about the disk (`reader`) and prints the answer. To add a command, write it there and give it a line in
 `SECTIONS`.
 """
@@ -8,7 +8,10 @@ process about the disk (`reader`) and prints the answer. To add a command, write
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from difflib import get_close_matches
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -16,23 +19,28 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import Commands, put_out
+from shardkv.tools.failure import warn
+from shardkv.tools.inspect.scope import scope_of
 from shardkv.tools.inspect.words import Row
 
 SECTIONS = {
+    "What happened": {
+        "verdict": ("verdict_commands:verdict", "Say what is wrong, why, and what to do. DIR alone does the same."),
+        "log": ("peer_commands:log", "Show a peer's log, entry by entry."),
+        "history": ("state_commands:history", "Show what happened to a key."),
+        "timeline": ("group_commands:timeline", "Show what the peers did, and when."),
+    },
     "One peer": {
         "info": ("peer_commands:info", "Show who a peer is and where it stands."),
-        "log": ("peer_commands:log", "Show a peer's log, entry by entry."),
         "follow": ("peer_commands:follow", "Show new entries of a running peer's log."),
         "get": ("state_commands:get", "Show a key in a peer's state."),
         "scan": ("state_commands:scan", "List the keys and values in a peer's state."),
         "sessions": ("state_commands:sessions", "List the clients' sessions in a peer's state."),
-        "history": ("state_commands:history", "Show what happened to a key."),
         "replay": ("state_commands:replay", "Show a peer's state at an index of its log."),
     },
     "All peers": {
-        "verify": ("peer_commands:verify", "Check every page and record, and compare the peers."),
+        "verify": ("verdict_commands:verify", "List the damage and the losses that the verdict finds, by place."),
         "diff": ("group_commands:diff", "Compare the logs of a group's peers."),
-        "timeline": ("group_commands:timeline", "Show what the peers did, and when."),
         "config-history": ("group_commands:config_history", "Show each configuration and how it came into force."),
         "shiviz": ("group_commands:causality", "Write what happened before what, for the viewer ShiViz."),
     },
@@ -49,17 +57,45 @@ ANSWER_S = 5.0
 """How long the controllers may take to say who is in the cluster."""
 
 
-@click.group(name="inspect", cls=Commands, package="shardkv.tools.cli.inspect", sections=SECTIONS)
-def inspect() -> None:
-    """Read what is on a peer's disk. The peer may be stopped or running. No existing file is changed.
+class _Inspect(Commands):
+    """Without a command it gives the verdict."""
 
-    DIR is the directory of a peer. Commands for several peers also take that of a cluster.
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """A first word that is no command is a place if it exists or looks like one. Otherwise it is a mistyped command."""
+        verbs = self.list_commands(ctx)
+        if not args or args[0] in (*verbs, *ctx.help_option_names, "--") or ctx.resilient_parsing:
+            return super().parse_args(ctx, args)
+        first = args[0]
+        if first.startswith("-"):
+            if not any(word in verbs and not os.path.lexists(word) for word in args):
+                args = ["verdict", *args]
+        elif os.path.lexists(first) or any(sign in first for sign in "/.:"):
+            args = ["verdict", *args]
+        else:
+            hint = "".join(f" Did you mean {verb!r}?" for verb in get_close_matches(first, verbs, 1))
+            ctx.fail(f"No such command {first!r:.80}, and no such directory.{hint}")
+        return super().parse_args(ctx, args)
+
+
+@click.group(
+    name="inspect",
+    cls=_Inspect,
+    package="shardkv.tools.cli.inspect",
+    sections=SECTIONS,
+    subcommand_metavar="DIR | COMMAND [ARGS]...",
+)
+def inspect() -> None:
+    """Find out what happened, from the peers' disks. The peers may be stopped or running. No existing file is changed.
+
+    Begin with `shardkv inspect DIR`, for the directory of a cluster, a peer or a folder: it gives a verdict, with causes and
+    next steps. It takes --json and --html FILE. Write ./NAME for a directory that is named like a command. Then `log`,
+    `history` and `timeline` tell the story; the other commands are for looking things up.
 
     Without access to the files, give the address (HOST:PORT) of a running peer instead of DIR, or --connect for all peers
     of a running cluster. This works for all commands that only read.
 
     \b
-    Examples: shardkv inspect verify shardkv-data
+    Examples: shardkv inspect shardkv-data
               shardkv inspect log 127.0.0.1:7100 --limit 20
               shardkv inspect timeline --connect 127.0.0.1:7000
     """
@@ -93,9 +129,9 @@ def key_hex(key: str, in_hex: bool) -> str:
     return found.hex()
 
 
-def places(command: Callable[..., None]) -> Callable[..., None]:
-    """The arguments DIR... and the option --connect. `command` gets the places of the peers as `directories`, a
-    list."""
+def paths(command: Callable[..., None]) -> Callable[..., None]:
+    """The arguments DIR... and the option --connect. `command` gets a list, `directories`: the paths as they were given,
+    and the addresses of the running peers."""
 
     @click.argument("directories", nargs=-1, type=click.Path(path_type=Path), metavar="DIR...")
     @click.option(
@@ -104,29 +140,47 @@ def places(command: Callable[..., None]) -> Callable[..., None]:
         help="All peers of the running cluster with these controllers, over the network.",
     )
     @wraps(command)
-    def with_places(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
+    def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
-        running = [] if connect is None else _running_peers(connect)
-        command(directories=[*_peer_directories(directories), *running], **rest)
+        command(directories=[*directories, *([] if connect is None else _running_peers(connect))], **rest)
+
+    return with_paths
+
+
+def places(command: Callable[..., None]) -> Callable[..., None]:
+    """As `paths`, but the directory of a cluster becomes those of its peers. Lost ones are named on standard error."""
+
+    @paths
+    @wraps(command)
+    def with_places(directories: list[Path], **rest: Any) -> None:
+        scope = scope_of(directories)
+        for path in scope.lost:
+            warn(f"{path} is missing or empty: this answer is without it")
+        command(directories=list(scope.places or directories), **rest)
 
     return with_places
 
 
-def _peer_directories(paths: Iterable[Path]) -> list[Path]:
-    """The directory of a cluster becomes those of its peers. A peer's settings file, which `server-*` matches too, becomes
-    the directory beside it. Other paths stay as they are, so that the command complains about them."""
-    found: dict[Path, None] = {}
-    for path in paths:
-        inside = [] if _is_peer(path) else sorted(child for child in path.glob("*") if _is_peer(child))
-        beside = path.with_suffix("")
-        own = [beside] if path.suffix == ".toml" and _is_peer(beside) else [path]
-        found |= dict.fromkeys(inside or own)
-    return list(found)
+@contextmanager
+def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
+    """Shows what is done, and of how much. Nothing is shown if standard error is not a terminal. Print nothing
+    meanwhile."""
+    if not sys.stderr.isatty():
+        yield lambda done, total: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-
-def _is_peer(path: Path) -> bool:
-    return (path / "log").is_dir() or (path / "state").is_dir()
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        TextColumn("{task.percentage:>3.0f}%"),
+        TimeRemainingColumn(),
+    )
+    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
+        task = progress.add_task(what, total=None)
+        yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
 def _running_peers(connect: str) -> list[Path]:

@@ -1,12 +1,12 @@
-"""`shardkv inspect info | verify | log | follow`: a peer as a whole, and its log."""
+"""`shardkv inspect info | log | follow`: a peer as a whole, and its log."""
 
 from __future__ import annotations
 
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, get_args
@@ -16,36 +16,15 @@ import click
 from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
 from shardkv.tools.cli.common import json_option, put_out, put_table
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, places
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, places, progress_bar
 from shardkv.tools.cli.legacy import FIRST, log_options
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, warn
-from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each, verify_places
+from shardkv.tools.failure import NEGATIVE, warn
+from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.words import Row, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 """The kinds of entries, and of the commands in them."""
 FORMS = ("table", "jsonl", "json", "diag")
-
-
-@contextmanager
-def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
-    """Shows what is done, and of how much. Nothing is shown if standard error is not a terminal. Print nothing
-    meanwhile."""
-    if not sys.stderr.isatty():
-        yield lambda done, total: None
-        return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
-
-    columns = (
-        TextColumn("{task.description}"),
-        BarColumn(),
-        TextColumn("{task.completed}/{task.total}"),
-        TimeRemainingColumn(),
-    )
-    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
-        task = progress.add_task(what, total=None)
-        yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
 # --- the peer as a whole ---------------------------------------------------------------------------------------------
@@ -99,28 +78,6 @@ def _info_lines(key: str, value: Any) -> list[str]:
         following = "" if value["next"] is None else f", changing to {value['next']}"
         return [f"{value['num']}{following}", *filter(None, [value.get("damaged") or value["json"]])]
     return (value or ["none"]) if key == "records_wrong" else [str(value)]
-
-
-@click.command()
-@places
-@json_option
-def verify(directories: list[Path], as_json: bool) -> None:
-    """Check every page and record, compare log and state, and compare the peers of each group.
-
-    \b
-    Example: shardkv inspect verify shardkv-data
-    --json: one object {place: [finding ...]}. All lists are empty if everything is fine.
-    """
-    with progress_bar("records") as progress:
-        found = list(verify_places(directories, progress))
-    if as_json:
-        put_out({one["place"]: one["findings"] for one in found})
-    else:
-        for one in found:
-            for finding in one["findings"] or ["fine"]:
-                click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
-    opened = all(one["opened"] for one in found)
-    sys.exit((NEGATIVE if any(one["findings"] for one in found) else 0) if opened else UNREACHABLE)
 
 
 # --- log -------------------------------------------------------------------------------------------------------------

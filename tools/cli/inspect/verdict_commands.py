@@ -1,0 +1,91 @@
+"""`shardkv inspect DIR` and `shardkv inspect verify`: the verdict, and its faults by place."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from shardkv.tools.cli.common import json_option, put_out
+from shardkv.tools.cli.inspect.commands import paths, progress_bar
+from shardkv.tools.failure import NEGATIVE, UNREACHABLE
+from shardkv.tools.inspect.findings import Verdict
+from shardkv.tools.inspect.scope import scope_of
+from shardkv.tools.inspect.verdict import judge, verify_places
+from shardkv.tools.inspect.verdict_text import lines
+from shardkv.tools.inspect.words import safe
+
+
+@click.command()
+@paths
+@json_option
+def verdict(directories: list[Path], as_json: bool) -> None:
+    """Say what happened to a cluster, a peer or a folder, and what to do next. `shardkv inspect DIR` is the same.
+
+    It checks every record, compares the peers of each group, and the groups with the configuration and with each other.
+    Each finding has its evidence, its likely cause and the next step. "Fine" means that everything was seen and checked.
+
+    Exit code 1 if there is a fault. Otherwise 3 if something could not be read, or a cluster's directory does not have all
+    its peers.
+
+    \b
+    Example: shardkv inspect shardkv-data
+    --json: one object: result (fine partial faulty) cluster configuration suspects peers [{name place gid peer running
+    term last committed}] findings [{severity (fault unchecked note) kind place text suspects evidence cause advice}].
+    """
+    with progress_bar("checking") as progress:
+        found = judge(directories, progress)
+    if as_json:
+        put_out({**asdict(found), "suspects": found.suspects})
+    else:
+        for line in lines(found):
+            click.echo(_fitted(safe(line)))
+    sys.exit(_exit_code(found, directories))
+
+
+def _fitted(line: str) -> str:
+    """In a terminal, long lines are broken between words."""
+    if not sys.stdout.isatty():
+        return line
+    width, indent = max(shutil.get_terminal_size().columns, 40), " " * (16 if line.startswith(" ") else 2)
+    return textwrap.fill(line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+
+
+def _exit_code(found: Verdict, directories: list[Path]) -> int:
+    """Who names single peers does not ask about the others."""
+    if found.result == "faulty":
+        return NEGATIVE
+    asked = [one for one in found.findings if one.kind != "not-seen" or scope_of(directories).folders]
+    return UNREACHABLE if any(one.severity == "unchecked" for one in asked) else 0
+
+
+@click.command()
+@paths
+@json_option
+def verify(directories: list[Path], as_json: bool) -> None:
+    """Check every page and record, compare log and state, and compare the peers and groups.
+
+    It finds the same damage and losses as the verdict, and lists them by place, without causes and advice.
+
+    \b
+    Example: shardkv inspect verify shardkv-data
+    --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong.
+    """
+    with progress_bar("checking") as progress:
+        found = verify_places(directories, progress)
+    wrong = any(one["findings"] for one in found)
+    unchecked = [f"{one['place']}: {text}" for one in found for text in one["unchecked"]]
+    listed = [one for one in found if one["findings"] or not one["unchecked"] or Path(one["place"]) in directories]
+    if as_json:
+        put_out({one["place"]: one["findings"] for one in listed})
+    else:
+        for one in listed:
+            for finding in one["findings"] or ["fine by itself" if wrong or unchecked else "fine"]:
+                click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
+        for line in unchecked:
+            click.echo(line)
+    sys.exit((NEGATIVE if wrong else 0) if all(one["opened"] for one in found) else UNREACHABLE)

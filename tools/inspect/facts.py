@@ -1,0 +1,163 @@
+"""What is known of each place after it was read: the answers of `verify` and `survey`, as values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from shardkv.places import peer_name
+from shardkv.raftlog.types import ZERO, LogId
+from shardkv.tools.inspect.commitment import LogShape
+from shardkv.tools.inspect.words import Row
+
+DIGEST_BYTES = 8
+
+NO_STATE = "the state is empty and the beginning of the log is compacted: the group sends a snapshot when the peer runs"
+HALF_INSTALLED = "is not installed completely: the next start does it"
+"""What `verify` says of a directory that a mere crash can leave. The peer needs no help."""
+
+
+def damage_in(problems: list[str]) -> list[str]:
+    """Those problems of a directory that no crash explains."""
+    return [text for text in problems if text != NO_STATE and not text.endswith(HALF_INSTALLED)]
+
+
+class Owner(NamedTuple):
+    """Whose disk it is. `cluster` is in hex."""
+
+    cluster: str
+    gid: int
+    peer: int
+    incarnation: int
+
+    @property
+    def name(self) -> str:
+        """The peer's name."""
+        return peer_name(self.gid, self.peer)
+
+
+class Line(NamedTuple):
+    """A line of a peer's journal."""
+
+    time_ms: int
+    boot: int
+    name: str
+    term: int
+    peer: int | None
+
+
+class Shard(NamedTuple):
+    """A shard in a group's state: the numbers of the last change with a step here, and of the one that brought it."""
+
+    state: str
+    num: int
+    brought_by: int
+
+
+class Stage(NamedTuple):
+    """The controllers' records as of a position. `posted` is the number of the last change, and `open` are the shards
+    that are not where it wants them. `groups` has the number of peers of each group in the current configuration."""
+
+    at: LogId
+    current: int
+    posted: int
+    cancelled: bool
+    open: tuple[int, ...]
+    groups: Mapping[int, int]
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What a disk says about its group and cluster. A kvsrv has no `shape`.
+
+    `applied` is None if state/ cannot be used. `shards` and `stages` are None if the log does not continue the state,
+    too. `members` are the (peer, incarnation) at the commit index, `leaders` the (term, peer) that entries name.
+    `moves` and `changes` are explained in `survey`.
+    """
+
+    running: bool
+    shape: LogShape | None = None
+    base: int = 0
+    boot: int = 0
+    mode: str = "voter"
+    recover_to: LogId = ZERO
+    highest: LogId = ZERO
+    members: tuple[tuple[int, int], ...] = ()
+    leaders: tuple[tuple[int, int], ...] = ()
+    journal: tuple[Line, ...] = ()
+    applied: LogId | None = None
+    state_hash: str = ""
+    shards: Mapping[int, Shard] | None = None
+    moves: Mapping[int, tuple[int, bool]] = field(default_factory=dict)
+    stages: tuple[Stage, ...] | None = None
+    changes: tuple[tuple[int, int, int, int], ...] = ()
+
+    @classmethod
+    def from_row(cls, row: Row) -> Facts:
+        """From an answer of `survey`."""
+        stages = [
+            Stage(
+                LogId(*one["at"]),
+                one["current"],
+                one["posted"],
+                one["cancelled"],
+                tuple(one["open"]),
+                dict(one["groups"]),
+            )
+            for one in row.get("stages", ())
+        ]
+        plain: Row = {key: row[key] for key in ("running", "base", "boot", "mode", "state_hash") if key in row}
+        plain |= {key: LogId(*row[key]) for key in ("recover_to", "highest", "applied") if key in row}
+        plain |= {key: tuple(map(tuple, row.get(key, ()))) for key in ("members", "leaders", "changes")}
+        return cls(
+            **plain,
+            shape=LogShape.from_row(row["shape"]) if "shape" in row else None,
+            journal=tuple(Line(*line) for line in row.get("journal", ())),
+            shards={shard: Shard(*rest) for shard, *rest in row["shards"]} if "shards" in row else None,
+            moves={shard: (num, whole) for shard, num, whole in row.get("moves", ())},
+            stages=tuple(stages) or None,
+        )
+
+
+@dataclass
+class Digests:
+    """The digests of a peer's entries `first` to `last`. They are in a file from `offset` on: a log may be long."""
+
+    file: IO[bytes]
+    offset: int
+    first: int
+    last: int
+
+    def read(self, first: int, last: int) -> bytes:
+        """Those of these entries; b"" unless it has them all."""
+        if not self.first <= first <= last <= self.last:
+            return b""
+        self.file.seek(self.offset + (first - self.first) * DIGEST_BYTES)
+        return self.file.read((last - first + 1) * DIGEST_BYTES)
+
+
+@dataclass
+class Disk:
+    """A place that was read. `label` is its name for people. `problems` is what is wrong with it by itself, and `opened`
+    is false if there was nothing to read.
+
+    Running peers are read at different moments, so a peer may lack something only because it was read early. Hence a
+    rule takes what *has happened* from `facts`, and what a peer *lacks* from `later`, which was read after the facts of
+    all peers. If no peer runs, both are the same.
+    """
+
+    place: Path
+    label: str
+    problems: list[str]
+    opened: bool = True
+    owner: Owner | None = None
+    facts: Facts | None = None
+    later: Facts | None = None
+    digests: Digests | None = None
+
+    @property
+    def damage(self) -> list[str]:
+        """The problems that no crash explains."""
+        return damage_in(self.problems)

@@ -1,0 +1,100 @@
+"""What a peer's own log of events says (`logs/NAME.jsonl`): how far it had come, and why it ended."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from shardkv.places import log_file, split_name
+from shardkv.tools.inspect.words import Row
+
+TAIL_BYTES = 4 << 20
+"""Only the end of a log is read."""
+TRACEBACK = "Traceback (most recent call last):"
+TEXT_MAX = 500
+
+
+@dataclass(frozen=True)
+class Death:
+    """A start that ended with an error. `time_ms` is that of the error, or of the last event before it."""
+
+    time_ms: int
+    why: str
+
+
+@dataclass(frozen=True)
+class LastWords:
+    """`boot`, `term` and `last` are what was on the disk at the latest start that read it; `term` rises if the peer has
+    led since. `stopped`: that start ended in good order. `deaths` are in their order. `dead`: the last one is the end."""
+
+    file: Path
+    boot: int = 0
+    term: int = 0
+    time_ms: int = 0
+    stopped: bool = False
+    deaths: tuple[Death, ...] = ()
+    dead: bool = False
+
+
+def last_words(directory: Path) -> LastWords | None:
+    """Of the peer with this directory. None if its cluster's directory has no such log."""
+    if split_name(directory.name) is None:
+        return None
+    file = log_file(directory.parent, directory.name)
+    try:
+        with file.open("rb") as stream:
+            stream.seek(max(0, stream.seek(0, os.SEEK_END) - TAIL_BYTES))
+            return _read(file, stream.read().decode(errors="replace").splitlines())
+    except OSError:
+        return None
+
+
+def _read(file: Path, lines: list[str]) -> LastWords:
+    boot = term = began_ms = time_ms = 0
+    stopped = dead = False
+    deaths: list[Death] = []
+    text: list[str] = []
+    for line in [*lines, '{"event": "end"}']:
+        event = _event(line)
+        if event is None:
+            text.append(line)
+            continue
+        kind = event["event"]
+        if kind in ("imported", "end") and not dead and any(TRACEBACK in one for one in text):
+            deaths.append(Death(time_ms, _exception(text)))
+            dead = True
+        time_ms, text = _number(event, "time") or time_ms, []
+        if kind == "recovered":
+            boot, term, began_ms, stopped = _number(event, "boot"), _number(event, "term"), time_ms, False
+        elif kind == "leader":
+            term = _number(event, "term")
+        elif kind == "error":
+            deaths.append(Death(time_ms, _one_line(str(event.get("text")))))
+        stopped = stopped or kind == "stopped"
+        dead = dead if kind == "end" else kind == "error"
+    return LastWords(file, boot, term, began_ms, stopped, tuple(deaths), dead)
+
+
+def _event(line: str) -> Row | None:
+    with suppress(ValueError, RecursionError):
+        found = json.loads(line)
+        if isinstance(found, dict) and "event" in found:
+            return found
+    return None
+
+
+def _number(event: Row, key: str) -> int:
+    return value if type(value := event.get(key)) is int else 0
+
+
+def _exception(lines: list[str]) -> str:
+    from shardkv.tools.cluster.processes import last_error  # which imports Trio
+
+    return _one_line(last_error("\n".join(lines)))
+
+
+def _one_line(text: str) -> str:
+    return "".join(one if one.isprintable() else " " for one in text[:TEXT_MAX])

@@ -1,0 +1,115 @@
+"""What the paths on a command line stand for: which places to read, and which peers ought to be there."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from shardkv.places import MANIFEST_FILE, peer_name, split_name
+
+ASIDE = ".replaced"
+"""`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
+
+
+@dataclass(frozen=True)
+class ClusterFolder:
+    """A directory with those of peers in it, and what its `cluster.toml` says.
+
+    `whole`: all peers of the cluster belong here; a machine of a larger cluster has only its own. `incarnations` has the
+    peers that must exist, by name, and `removed` the groups that no longer run. `unreadable` says why the file cannot
+    be used.
+    """
+
+    path: Path
+    whole: bool
+    cluster: str | None = None
+    incarnations: Mapping[str, int] = field(default_factory=dict)
+    removed: frozenset[int] = frozenset()
+    unreadable: str = ""
+
+
+@dataclass(frozen=True)
+class Scope:
+    """`places` are to be read. `lost` are directories of peers that are empty, or that `cluster.toml` names in vain.
+    `aside` are old disks of replaced peers."""
+
+    places: tuple[Path, ...]
+    folders: tuple[ClusterFolder, ...]
+    lost: tuple[Path, ...]
+    aside: tuple[Path, ...]
+
+
+def scope_of(paths: Iterable[Path]) -> Scope:
+    """The directory of a cluster becomes those of its peers. A peer's settings file, which `server-*` matches too, becomes
+    the directory beside it. Other paths stay as they are, so that the command complains about them."""
+    places: dict[Path, None] = {}
+    folders, lost, aside = [], [], []
+    for path in dict.fromkeys(paths):
+        inside = [] if _is_peer(path) else [one for one in _children(path) if _is_peer(one) or _is_named(one)]
+        if not inside and (_is_peer(path) or not os.access(path / MANIFEST_FILE, os.F_OK)):
+            beside = path.with_suffix("") if path.suffix == ".toml" else path
+            places[beside if _is_peer(beside) else path] = None
+            continue
+        folders.append(_folder(path, inside))
+        aside += [one for one in inside if one.name.endswith(ASIDE)]
+        lost += sorted({*filter(_is_empty, inside), *_absent(folders[-1])})
+        found = [one for one in inside if one not in aside and one not in lost]
+        places |= dict.fromkeys(found if found or lost else [path])
+    return Scope(tuple(places), tuple(folders), tuple(lost), tuple(aside))
+
+
+def is_folder(path: Path) -> bool:
+    """As `Path.is_dir`, but false for what this user may not look at."""
+    return os.access(f"{path}/", os.F_OK)
+
+
+def _children(path: Path) -> list[Path]:
+    try:
+        return sorted(path.iterdir())
+    except OSError:
+        return []
+
+
+def _is_peer(path: Path) -> bool:
+    return is_folder(path / "log") or is_folder(path / "state")
+
+
+def _is_named(path: Path) -> bool:
+    return split_name(path.name) is not None and is_folder(path)
+
+
+def _is_empty(path: Path) -> bool:
+    return os.access(path, os.R_OK) and not _children(path)
+
+
+def _absent(folder: ClusterFolder) -> Iterator[Path]:
+    return (folder.path / name for name in folder.incarnations if not is_folder(folder.path / name))
+
+
+def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
+    """The file is read without the secrets beside it, which only the cluster's own user may read."""
+    try:
+        found = tomllib.loads((path / MANIFEST_FILE).read_text(encoding="utf-8"))
+        cluster, local = bytes.fromhex(found["cluster"]).hex(), found.get("local", True) is True
+        groups = {int(gid): group for gid, group in found["groups"].items()}
+        removed = frozenset(gid for gid, group in groups.items() if not group.get("active", True))
+        incarnations = {
+            peer_name(gid, peer): int(incarnation)
+            for gid, group in groups.items()
+            if local and group.get("created") and gid not in removed
+            for peer, incarnation in enumerate(group["incarnations"])
+        }
+        return ClusterFolder(path, local, cluster, incarnations, removed)
+    except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
+        sizes = Counter(name[0] for one in inside if (name := split_name(one.name)))
+        return ClusterFolder(path, max(sizes.values(), default=0) > 1 and not any(path.glob("*.toml")))
+    except OSError as error:
+        return ClusterFolder(path, False, unreadable=error.strerror or str(error))
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        return ClusterFolder(
+            path, False, unreadable=f"it is not the file of a cluster ({type(error).__name__}: {error})"
+        )
