@@ -18,7 +18,7 @@ WORKERS ?= 3
 ARGS ?=
 
 # Which tests `make test` runs. `make scenarios` plays the labs' tests, in more variants than pytest.
-TESTS = not system and not scenario
+TESTS = not system and not scenario and not slow
 
 # Which tests `make test-system` runs. CI leaves out the long ones.
 SYSTEM_TESTS ?= system
@@ -36,7 +36,7 @@ SCENARIOS ?=
 COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo fast pure test test-system test-release docs check lint types smoke simulate scenarios mutants chaos format clean
+.PHONY: help setup demo fast pure test test-slow test-system test-release docs check lint types smoke simulate scenarios mutants chaos format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,8 +56,11 @@ pure: ## Remove what `make fast` has compiled
 	@find $(COMPILED) -name '*.so' -delete
 	@rm -rf build/lib.*
 
-test: setup ## Run the tests (all but those that need a Debian package or the network)
+test: setup ## Run the tests (all but the slow ones, and those that need a Debian package or the network)
 	$(PY) -m pytest -m "$(TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+
+test-slow: setup ## Run the tests that take too long for `make test`
+	$(PY) -m pytest -m "slow and not system and not scenario" -n $(WORKERS) --dist loadgroup $(ARGS)
 
 test-system: setup ## Run the tests that need more of the machine; as root, install what they use
 	@if (for one in $(SYSTEM_PROGRAMS); do command -v $$one >/dev/null || exit 1; done); then :; \
@@ -74,14 +77,14 @@ test-system: setup ## Run the tests that need more of the machine; as root, inst
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 
-test-release: check test-system ## Everything that a release must pass, also what is too slow for .ci/run
+test-release: check test-slow test-system ## Everything that a release must pass, also what is too slow for .ci/run
 
 docs: setup ## Build all pages as a site: build/docs/index.html
 	@$(PY) -c "import furo, myst_parser" 2>/dev/null || \
 		"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore --editable ".[docs]"
 	$(PY) -m sphinx -q -E -W --keep-going -c docs . build/docs
 
-check: lint types test smoke scenarios simulate ## Everything a change must pass
+check: lint types test smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds
 
 lint: setup
 	$(PY) -m ruff check .

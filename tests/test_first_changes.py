@@ -22,7 +22,8 @@ NOTHING_LOST = """
 import shardkv
 from pathlib import Path
 from typing import get_args
-from shardkv import protocol, versioned
+from shardkv import protocol
+from shardkv.machine import versioned
 assert Path(shardkv.__file__).is_relative_to(Path.cwd())
 assert len(protocol.Tag) == len(protocol.Tag.__members__), "two commands have one tag"
 assert set(get_args(protocol.KeyCommand)) == set(versioned.APPLY), "KeyCommand has lost a command"
