@@ -39,16 +39,17 @@ from typing import Any, NamedTuple
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.router import QUERY as QUERY_METHOD
+from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
 from shardkv.client.router import REPORT as REPORT_METHOD
 from shardkv.client.router import TOKENS as TOKENS_METHOD
-from shardkv.client.router import Routing, decode_routing
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard, decode_reply
+from shardkv.peer.tokens import Grant, grants_of
+from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
+from shardkv.replies import Reply, decode_reply, number_of, reason_of
 
 REQUEST_BYTES = 16
 """The length of a request id."""
@@ -204,6 +205,40 @@ class PastConfig(NamedTuple):
     in_force_ms: int
 
 
+def _history_of(reply: Reply) -> list[PastConfig]:
+    """The OK reply to HISTORY. Raises `CodecError`, like the other decoders."""
+    history = []
+    for row in array(reply.fields[0]):
+        num, text, request, begun_ms, in_force_ms = array(row, 5)
+        if type(text) is not str or any(type(number) is not int for number in (num, begun_ms, in_force_ms)):
+            raise CodecError(f"not a past configuration: {shown(row)}")
+        try:
+            config = ShardConfig.from_json(text)
+        except (ValueError, TypeError) as error:
+            raise CodecError(f"not a configuration: {error}") from error
+        history.append(PastConfig(config, checked_request(request), begun_ms, in_force_ms))
+    return history
+
+
+def _request_state_of(reply: Reply) -> tuple[RequestState, int, str]:
+    """The OK reply to REQUEST."""
+    state, num, why = reply.fields
+    if state not in tuple(RequestState) or type(num) is not int or type(why) is not str:
+        raise CodecError(f"not the state of a request: {shown(list(reply.fields))}")
+    return RequestState(state), num, why
+
+
+_STATUS_TYPES = {"current": int, "next": int, "cleaned": int, "left": dict, "steps": list, "waiting": list}
+
+
+def _status_of(reply: Reply) -> dict[str, Any]:
+    """The OK reply to STATUS. It stays a dictionary, with the keys that a later release may add."""
+    (status,) = reply.fields
+    if type(status) is not dict or any(type(status.get(key)) is not kind for key, kind in _STATUS_TYPES.items()):
+        raise CodecError(f"not the status of the controllers: {shown(status)}")
+    return status
+
+
 class ControllerClient:
     """Calls the controllers, whichever of them leads.
 
@@ -233,7 +268,7 @@ class ControllerClient:
         deadline_s: float | None,
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
-    ) -> tuple[Any, ...]:
+    ) -> Reply:
         effect = method in CHANGES or method is Control.CANCEL
         body = await self._group.call(
             method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
@@ -242,13 +277,13 @@ class ControllerClient:
         if reply.code is Code.NO_KEY:
             raise NoKey("there is no such configuration")
         if reply.code is not Code.OK:
-            raise Refused(str(reply.fields[0]) if reply.fields else reply.code.name)
-        return reply.fields
+            raise Refused(reason_of(reply))
+        return reply
 
     async def routing(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> Routing:
         """The current configuration (or number `num`), the next one while a change runs, and the addresses of the
         groups."""
-        return decode_routing(list(await self._call(Control.QUERY, [num], 3, deadline_s)))
+        return routing_of(await self._call(Control.QUERY, [num], QUERY_FIELDS, deadline_s))
 
     async def query(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> ShardConfig:
         """The current configuration, or number `num`. Raises `NoKey` if there is none with this number."""
@@ -291,12 +326,12 @@ class ControllerClient:
         # A change may take long, so each controller gets more time for it than for other calls.
         known = request if request is not None else self.request_id()
         try:
-            num: int = (await self._call(method, [known, *args], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))[0]
+            reply = await self._call(method, [known, *args], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
         except Maybe as late:
             name = known.hex()
             text = f"`shardkv ctrl request {name}` shows what becomes of it, and `ctrl cancel {name}` cancels it"
             raise Maybe(f"the change did not end in {deadline_s or 0:g} s and may continue: {text}") from late
-        return num
+        return number_of(reply)
 
     async def cancel(
         self, request: bytes | None = None, *, accept_loss: bool = False, deadline_s: float | None = DEADLINE_S
@@ -310,15 +345,13 @@ class ControllerClient:
             if status["next"] == status["current"]:
                 raise Refused("no change runs")
             wanted = status["next"]
-        num: int = (await self._call(Control.CANCEL, [wanted, accept_loss], 1, deadline_s))[0]
-        return num
+        return number_of(await self._call(Control.CANCEL, [wanted, accept_loss], 1, deadline_s))
 
     async def request_state(
         self, request: bytes, *, deadline_s: float | None = DEADLINE_S
     ) -> tuple[RequestState, int, str]:
         """What became of a request: its state, the number of its configuration, and why it was cancelled."""
-        state, num, why = await self._call(Control.REQUEST, [request], 3, deadline_s)
-        return RequestState(state), num, why
+        return _request_state_of(await self._call(Control.REQUEST, [request], 3, deadline_s))
 
     async def forget(self, gid: int, *, deadline_s: float | None = DEADLINE_S) -> None:
         """A group is gone forever. Stop trying to delete old shards there."""
@@ -326,7 +359,7 @@ class ControllerClient:
 
     async def tokens(self, *, deadline_s: float | None = DEADLINE_S) -> tuple[Grant, ...]:
         """The cluster's tokens for programs."""
-        return checked_grants((await self._call(Control.TOKENS, [], 1, deadline_s))[0])
+        return grants_of(await self._call(Control.TOKENS, [], 1, deadline_s))
 
     async def grant(self, name: str, token: Token, role: Role, *, deadline_s: float | None = DEADLINE_S) -> None:
         """Let the cluster accept a token. Only its verifier is sent. Raises `Refused` if the name is taken."""
@@ -347,19 +380,18 @@ class ControllerClient:
 
     async def status(self, *, deadline_s: float | None = DEADLINE_S) -> dict[str, Any]:
         """What the running change waits for. The keys are those of STATUS."""
-        found: dict[str, Any] = (await self._call(Control.STATUS, [], 1, deadline_s))[0]
-        return found
+        return _status_of(await self._call(Control.STATUS, [], 1, deadline_s))
 
     async def history(
         self, first: int = 1, last: int | None = None, *, deadline_s: float | None = DEADLINE_S
     ) -> list[PastConfig]:
         """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
         end = (await self.status(deadline_s=deadline_s))["current"] if last is None else last
-        rows = []
+        history: list[PastConfig] = []
         for start in range(first, end + 1, HISTORY_PAGE):
-            (page,) = await self._call(Control.HISTORY, [start, min(start + HISTORY_PAGE - 1, end)], 1, deadline_s)
-            rows += page
-        return [PastConfig(ShardConfig.from_json(text), bytes(r), a, b) for _, text, r, a, b in rows]
+            args = [start, min(start + HISTORY_PAGE - 1, end)]
+            history += _history_of(await self._call(Control.HISTORY, args, 1, deadline_s))
+        return history
 
     async def report(self, gid: int, names: Mapping[str, str], *, deadline_s: float | None = DEADLINE_S) -> None:
         """Report the addresses of a group's peers, {name: address}."""

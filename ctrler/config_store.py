@@ -31,23 +31,13 @@ from typing import Any, NamedTuple, Protocol
 import trio
 
 from shardkv.client.api import Client
-from shardkv.client.session import result_of
+from shardkv.client.session import get_result, result_of
 from shardkv.config import MAX_GID, MAX_NUM, ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.protocol import (
-    OK_FIELDS,
-    Code,
-    Method,
-    Put,
-    checked_int,
-    checked_num,
-    checked_shard,
-    decode_reply,
-    encode_command,
-)
+from shardkv.protocol import Method, Put, checked_int, checked_num, checked_shard, encode_command
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.machine import (
     Applied,
@@ -58,6 +48,7 @@ from shardkv.raftlog.machine import (
     ReplicatedStateMachine,
     Unknown,
 )
+from shardkv.replies import OK_FIELDS, Versioned, decode_reply, number_of
 
 # --- the records -----------------------------------------------------------------------------------------------------
 
@@ -247,7 +238,7 @@ BUSY_S = 0.01
 class ConfigStore(Protocol):
     """A linearizable key/value store. Calls may be repeated."""
 
-    async def get(self, key: str, *, newest: bool = True) -> tuple[bytes, int]:
+    async def get(self, key: str, *, newest: bool = True) -> Versioned:
         """The value and the version. Raises `NoKey`, `Unavailable`. Without `newest`, the answer may be as old as the
         last one of this store, which saves the question whether there is anything newer."""
         ...
@@ -264,7 +255,7 @@ class RemoteStore:
     def __init__(self, client: Client) -> None:
         self._client = client
 
-    async def get(self, key: str, *, newest: bool = True) -> tuple[bytes, int]:
+    async def get(self, key: str, *, newest: bool = True) -> Versioned:
         """See `ConfigStore`."""
         return await self._client.get(key, deadline_s=None)
 
@@ -280,7 +271,7 @@ class LocalStore:
         self._group = group
         self._machine = machine
 
-    async def get(self, key: str, *, newest: bool = True) -> tuple[bytes, int]:
+    async def get(self, key: str, *, newest: bool = True) -> Versioned:
         """See `ConfigStore`."""
         args = [key.encode()]
         while True:
@@ -295,11 +286,10 @@ class LocalStore:
             if not self._group.is_leader():
                 raise Unavailable("this peer does not lead")
             await trio.sleep(BUSY_S)
-        reply = decode_reply(found, OK_FIELDS[Method.GET])
-        if reply.code is Code.NO_KEY:
+        row = get_result(decode_reply(found, OK_FIELDS[Method.GET]))
+        if row is None:
             raise NoKey(f"no such key: {key!r}")
-        result_of(reply, uncertain=False)
-        return reply.fields[0], reply.fields[1]
+        return row
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """See `ConfigStore`. It needs no session: the operation is proposed only once."""
@@ -309,8 +299,7 @@ class LocalStore:
         found: OperationOutcome = await answer.wait()
         match found:
             case Applied(reply=body):
-                new: int = result_of(decode_reply(body, 1), uncertain=False)
-                return new
+                return result_of(decode_reply(body, 1), number_of)
             case Unknown(why):
                 raise Maybe(why)
             case NotLeader() | NotTaken():

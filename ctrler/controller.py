@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 import trio
 
+from shardkv.client.group_caller import another_format
 from shardkv.client.router import Routing
 from shardkv.config import NOBODY, NSHARDS, ShardConfig
 from shardkv.ctrler.api import WAS_CANCELLED, PastConfig
@@ -78,7 +79,9 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionM
 from shardkv.peer.tokens import TOKENS_MAX, Grant
 from shardkv.places import peer_name
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
+from shardkv.replies import OK_FIELDS, decode_reply, statuses_of
 from shardkv.store.failpoints import remote_step
 
 POST = remote_step("config.next", "the next configuration is posted")
@@ -301,8 +304,13 @@ class Controller:
 
     async def _require_empty(self, config: ShardConfig) -> None:
         for gid in sorted(config.groups):
-            reply = await (await self._group(gid)).call(Method.STATUS, [], deadline_s=DELETE_S)
-            if reply[0] != Code.OK or any(row[4] for row in reply[1]):
+            body = await (await self._group(gid)).call(Method.STATUS, [], deadline_s=DELETE_S)
+            try:
+                reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+                is_empty = reply.code is Code.OK and not any(status.rows for status in statuses_of(reply))
+            except CodecError as error:
+                raise another_format(error) from error
+            if not is_empty:
                 raise Refused(f"group {gid} cannot leave: it is the last one, and holds keys")
 
     async def _change(

@@ -27,7 +27,7 @@ the change is cancelled.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -42,7 +42,6 @@ from shardkv.machine.shards import State
 from shardkv.peer.kvsrv import clock_with_suspends
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
-    OK_FIELDS,
     Code,
     DeleteShard,
     Freeze,
@@ -51,18 +50,25 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     Method,
-    Reply,
     Revoke,
     Summary,
-    checked_position,
-    decode_reply,
     encode_command,
-    ok_fields,
     summary_without_source,
-    unpack_summary,
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.replies import (
+    OK_FIELDS,
+    Reply,
+    ShardPage,
+    decode_reply,
+    ok_fields,
+    position_of,
+    reason_of,
+    shard_page_of,
+    statuses_of,
+    summary_of,
+)
 from shardkv.store.failpoints import remote_step
 
 T = TypeVar("T")
@@ -170,22 +176,6 @@ class Move(NamedTuple):
     target: ShardGroup | None
 
 
-class Page(NamedTuple):
-    """Some entries of a shard, the position of the last one, and whether more follow."""
-
-    entries: bytes
-    last: bytes
-    more: bool
-
-
-def page_after(position: bytes, fields: Sequence[Any]) -> Page:
-    """The page in a reply to READ_SHARD, without its summary. Raises `CodecError`."""
-    page = Page(*fields)
-    if [type(field) for field in page] != [bytes, bytes, bool] or (page.more and page.last <= position):
-        raise CodecError(f"not a page after {position!r:.60}")
-    return page
-
-
 @dataclass(slots=True)
 class MoveStep:
     """The step that a shard is at: the group that must answer, since when (in seconds of the controller's clock), and
@@ -221,7 +211,7 @@ def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
     """Why a group is not at this level, from its reply to PEER_UPGRADE; "" if it is."""
     if reply.code is Code.OK:
         return ""
-    why = str(reply.fields[0]) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
+    why = reason_of(reply) if reply.code is Code.REFUSED else "it has a peer whose program does not know levels"
     return f"group {group.gid} cannot take the cluster's level {level}: {why}"
 
 
@@ -355,7 +345,7 @@ class Mover:
             reply = self._read_as(lambda got: decode_reply(got, fields), body, group, shard, step)
             if reply.code is Code.STALE:
                 raise ChangeOver(
-                    f"group {group.gid} has seen change {reply.fields[0]} for shard {shard}; this is change {self.num}"
+                    f"group {group.gid} has seen change {reason_of(reply)} for shard {shard}; this is change {self.num}"
                 )
             if reply.code is Code.NO_SPACE:
                 await self._check_progress(group, shard, step, began)
@@ -383,10 +373,10 @@ class Mover:
             return False
         try:
             reply = decode_reply(await source.call(Method.STATUS, [], deadline_s=ANSWER_S), OK_FIELDS[Method.STATUS])
+            rows = statuses_of(reply) if reply.code is Code.OK else []
         except (Unavailable, CodecError):
             return False
-        rows = reply.fields[0] if reply.code is Code.OK else []
-        return any(row[:3] == [shard, State.FROZEN.name.lower(), self.num] for row in rows)
+        return any((row.shard, row.state, row.num) == (shard, State.FROZEN.name.lower(), self.num) for row in rows)
 
     async def _command(self, group: ShardGroup, step: str, command: Handover | DeleteShard | Keep) -> Reply:
         if not isinstance(command, Handover):
@@ -425,7 +415,7 @@ class Mover:
         return command._replace(summary=command.summary._replace(time_ms=time_ms))
 
     def _read_as(self, check: Callable[[Any], T], value: Any, group: ShardGroup, shard: int, step: str) -> T:
-        """A field of a reply, decoded by `check`. Raises `UnexpectedReply` if that fails."""
+        """A reply, decoded by `check`. Raises `UnexpectedReply` if that fails."""
         try:
             return check(value)
         except CodecError as error:
@@ -447,7 +437,7 @@ class Mover:
             case Code.INSTALLED:
                 return None
             case Code.OK | Code.RESUME:
-                return self._read_as(checked_position, reply.fields[0], target, shard, "probe")
+                return self._read_as(position_of, reply, target, shard, "probe")
             case _:
                 raise self._unexpected(target, shard, "probe", reply)
 
@@ -461,7 +451,7 @@ class Mover:
             raise ChangeOver(f"another controller has moved shard {shard} and deleted it at its source")
         if reply.code is not Code.OK:
             raise self._unexpected(source, shard, "freeze", reply)
-        return self._read_as(unpack_summary, reply.fields[0], source, shard, "freeze")
+        return self._read_as(summary_of, reply, source, shard, "freeze")
 
     async def _copy(
         self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes, summary: Summary
@@ -518,9 +508,9 @@ class Mover:
         assert reply is not None, "no page was read"
         if reply.code is Code.INSTALLED:
             return None
-        return self._read_as(checked_position, reply.fields[0], target, shard, "copy")
+        return self._read_as(position_of, reply, target, shard, "copy")
 
-    async def _read(self, source: ShardGroup, shard: int, position: bytes) -> Page:
+    async def _read(self, source: ShardGroup, shard: int, position: bytes) -> ShardPage:
         """Read the page after `position`. Raises `ChangeOver`, `UnexpectedReply`."""
         args = [shard, self.num, position, self._page_bytes]
 
@@ -528,10 +518,10 @@ class Mover:
             return await source.call(Method.READ_SHARD, args, deadline_s=patience_s, attempt_s=patience_s)
 
         while True:
-            reply = await self._call_until_answered(source, shard, "read", ask, 4)
+            reply = await self._call_until_answered(source, shard, "read", ask, OK_FIELDS[Method.READ_SHARD])
             match reply.code:
                 case Code.OK:
-                    return self._read_as(partial(page_after, position), reply.fields[1:], source, shard, "read")
+                    return self._read_as(partial(shard_page_of, position), reply, source, shard, "read")
                 case Code.NOT_YET:  # the next call goes to another peer
                     await trio.sleep(NOT_YET_S)
                 case Code.GONE:
@@ -546,9 +536,9 @@ class Mover:
             case Code.OK | Code.INSTALLED:
                 return None
             case Code.RESUME:
-                return self._read_as(checked_position, reply.fields[0], target, shard, "install")
+                return self._read_as(position_of, reply, target, shard, "install")
             case Code.REFUSED:
-                await self._pause_copying(target, shard, str(reply.fields[0]))
+                await self._pause_copying(target, shard, reason_of(reply))
                 return await self._probe(target, shard)  # start a new copy
             case _:
                 raise self._unexpected(target, shard, "install", reply)

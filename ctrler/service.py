@@ -60,13 +60,14 @@ from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.tokens import Grant, checked_grant
-from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, decode_reply, error
+from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, error
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RpcClient
 from shardkv.raftlog.types import LogId
+from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
 from shardkv.store.engine import ReadTxn
 
 # --- the queue -------------------------------------------------------------------------------------------------------
@@ -128,8 +129,8 @@ def _reply_to_resting(request: Request, body: list[Any]) -> None:
 
 
 def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
-    reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), 2)
-    return bytes(reply.fields[0]) if reply.code is Code.OK else None
+    reply = decode_reply(machine.read(view, Method.GET, [key.encode()]), OK_FIELDS[Method.GET])
+    return versioned_of(reply).value if reply.code is Code.OK else None
 
 
 def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster: bytes = b"") -> Routing:
@@ -457,13 +458,12 @@ class ControllerService:
     async def _finish_running(self) -> int:
         """If a change is unfinished, finish it. Returns the number of the current configuration."""
         told = ""
-        while (reply := await self._with_cleanup(self._init))[0] != Code.OK:
-            if reply[-1] != told:
-                told = reply[-1]
+        while (reply := decode_reply(await self._with_cleanup(self._init), 1)).code is not Code.OK:
+            if reason_of(reply) != told:
+                told = reason_of(reply)
                 self._on_event({"event": "trouble", "text": f"controller: {told}"})
             await trio.sleep(CLEAN_S / 4)
-        num: int = reply[1]
-        return num
+        return number_of(reply)
 
     async def _with_cleanup(self, work: Callable[[], Any]) -> list[Any]:
         """As `_guarded`, and clean up after earlier changes meanwhile. A change may wait for hours, and a group that comes
@@ -501,9 +501,10 @@ class ControllerService:
         finally:
             self._running = None
             waiting.reply(reply)
-        if reply[0] == Code.OK:  # the client does not wait for the cleanup
-            await self._guarded(partial(self.controller.clean, reply[1], after_change=True))
-        return bool(reply[0] != Code.MAYBE)
+        sent = decode_reply(reply, 1)
+        if sent.code is Code.OK:  # the client does not wait for the cleanup
+            await self._guarded(partial(self.controller.clean, number_of(sent), after_change=True))
+        return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: Request) -> list[Any]:
         args = request.args

@@ -17,9 +17,10 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.ctrler.moves import ShardGroup, upgrade_refusal
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Method, decode_reply, level_in
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level, NotRaised
+from shardkv.replies import decode_reply, level_in
 from shardkv.store.failpoints import remote_step
 
 OWN = remote_step("upgrade.controllers", "the controllers take a higher level")

@@ -4,8 +4,8 @@
 cluster, with the same calls. See `shardkv.client`.
 
 `machine` is what a group replicates, `peer` the process around it, and `redis` its port for Redis' clients. `protocol` is
-the format of requests, replies and commands. They stand on `shardkv.raftlog` and `shardkv.store`. They do not know
-`shardkv.ctrler`, which moves shards between groups.
+the format of requests, replies and commands, and `replies` decodes replies. They stand on `shardkv.raftlog` and
+`shardkv.store`. They do not know `shardkv.ctrler`, which moves shards between groups.
 
 PYTEST_DONT_REWRITE: without this word, pytest warns if a program has imported shardkv before it starts pytest.
 """
@@ -18,12 +18,9 @@ from shardkv.version import VERSION as _VERSION
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client as Client
-    from shardkv.client.api import Row as Row
     from shardkv.client.api import SyncClient as SyncClient
-    from shardkv.client.api import Versioned as Versioned
     from shardkv.client.api import connect as connect
     from shardkv.client.api import connect_sync as connect_sync
-    from shardkv.client.watch import Change as Change
     from shardkv.config import ShardConfig as ShardConfig
     from shardkv.embedded import open as open
     from shardkv.embedded import open_sync as open_sync
@@ -37,16 +34,19 @@ if TYPE_CHECKING:
     from shardkv.errors import SeveralShards as SeveralShards
     from shardkv.errors import Unavailable as Unavailable
     from shardkv.errors import VersionMismatch as VersionMismatch
+    from shardkv.replies import Change as Change
+    from shardkv.replies import Row as Row
+    from shardkv.replies import Versioned as Versioned
 
 _HOMES = {
-    "Change": "client.watch",
+    "Change": "replies",
     "LockHeld": "errors",
     "LockLost": "errors",
     "NotANumber": "errors",
     "SeveralShards": "errors",
     "Client": "client.api",
-    "Row": "client.api",
-    "Versioned": "client.api",
+    "Row": "replies",
+    "Versioned": "replies",
     "SyncClient": "client.api",
     "connect": "client.api",
     "connect_sync": "client.api",

@@ -1,4 +1,4 @@
-"""The public names of watches. Their code is in `shardkv.client.watch`."""
+"""The public names of watches. Their code is in `shardkv.client.watch` and `shardkv.replies`."""
 
-from shardkv.client.watch import Change as Change
 from shardkv.client.watch import Watch as Watch
+from shardkv.replies import Change as Change

@@ -27,19 +27,20 @@ from typing import Any, Literal, Self
 
 import trio
 
-from shardkv.client.api import DEADLINE_S, Client, SyncClient, Versioned, in_use, make_group_client
-from shardkv.client.session import result_of
+from shardkv.client.api import DEADLINE_S, Client, SyncClient, in_use, make_group_client
+from shardkv.client.session import get_result
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.machine.kv_machine import DUE, KvMachine, kvsrv_tables
 from shardkv.peer.disk import STATE_STALL_S, open_shrunk, watch_disk
 from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.server import GroupServer
 from shardkv.places import MANIFEST_FILE
-from shardkv.protocol import MAX_REASON_CHARS, OK_FIELDS, Code, Method, decode_reply, error
+from shardkv.protocol import MAX_REASON_CHARS, Code, Method, error
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.raftlog.storage import format_of, mark_level
 from shardkv.raftlog.types import LEVEL
+from shardkv.replies import OK_FIELDS, Versioned, decode_reply
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -288,10 +289,7 @@ class FolderServer:
             raise Refused(str(problem)) from problem
         if found is DUE:
             return False
-        reply = decode_reply(found, OK_FIELDS[Method.GET])
-        if reply.code is Code.NO_KEY:
-            return None
-        return Versioned(result_of(reply, uncertain=False), reply.fields[1])
+        return get_result(decode_reply(found, OK_FIELDS[Method.GET]))
 
 
 # --- to open it ------------------------------------------------------------------------------------------------------

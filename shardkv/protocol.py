@@ -1,6 +1,7 @@
 """The requests and replies of a group's peers, and the commands in its log: their numbers, limits and encoding.
 
 docs/protocol.md has the arguments and replies of each method and command, and the order of the commands that move a shard.
+`shardkv.replies` makes typed values of replies.
 
 **The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
 level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES
@@ -10,7 +11,6 @@ and TICK: its callers must be able to do without.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -659,8 +659,7 @@ class Code(IntEnum):
     """[position] A WATCH cannot continue after its position. The present one is `position`. Read the keys again."""
 
 
-_CODES = {int(code): code for code in Code}
-_FIELDS: dict[Code, int] = {
+ERROR_FIELDS: dict[Code, int] = {
     Code.NO_KEY: 0,
     Code.VERSION: 1,
     Code.WRONG_GROUP: 3,
@@ -682,49 +681,10 @@ _FIELDS: dict[Code, int] = {
     Code.SEVERAL_SHARDS: 1,
     Code.BEHIND: 1,
 }
+"""How many fields each reply has that is not OK."""
 
-
-@dataclass(frozen=True, slots=True)
-class Reply:
-    """A decoded reply. `fields` is without the tick; `tick` is None if there is none."""
-
-    code: Code
-    fields: tuple[Any, ...]
-    tick: int | None = None
-
-    @property
-    def why(self) -> str:
-        """The code's name and the fields, for people."""
-        return ": ".join([self.code.name, *(str(item)[:MAX_REASON_CHARS] for item in self.fields)])
-
-
-def decode_reply(body: Any, fields: int) -> Reply:
-    """Decode a reply whose OK has `fields` fields. Raises `CodecError`."""
-    items = array(loads(body) if type(body) is bytes else body)
-    number = items[0] if items else None
-    if type(number) is not int or number not in _CODES:
-        raise CodecError(f"unknown reply code {number!r:.60}")
-    code = _CODES[number]
-    count = _FIELDS.get(code, fields)
-    if len(items) == count + 1:
-        return Reply(code, tuple(items[1:]))
-    if len(items) == count + 2:
-        return Reply(code, tuple(items[1:-1]), checked_int(items[-1], 0, (1 << 64) - 1, "a tick"))
-    raise CodecError(f"a reply {code.name} must have {count} fields, not {len(items) - 1}")
-
-
-OK_FIELDS: dict[Method, int] = {
-    Method.GET: 2,
-    Method.SCAN: 2,
-    Method.READ_SHARD: 4,
-    Method.STATUS: 1,
-    Method.GET_MANY: 1,
-    Method.TTL: 1,
-    Method.TICK: 1,
-    Method.WATCH: 2,
-    Method.CHANGES: 3,
-}
-"""How many fields the OK reply of each call has. For WRITE see `ok_fields`."""
+WOULD_HAVE = " would have "
+"""In the text of TOO_LARGE if a step would make a value too long. Logs and sessions have these words, so they stay."""
 
 
 def moves_shards(data: bytes) -> bool:
@@ -732,52 +692,9 @@ def moves_shards(data: bytes) -> bool:
     return data[:2] not in (b"\x84\x01", b"\x83\x02", b"\x84\x03")
 
 
-def ok_fields(command: Command) -> int:
-    """How many fields the OK reply to a command has."""
-    return 0 if isinstance(command, Install | DeleteShard | Keep | Revoke) else 1
-
-
-class Hint(NamedTuple):
-    """The fields of WRONG_GROUP."""
-
-    num: int
-    gid: int | None
-    addresses: tuple[str, ...] | None
-
-
-def hint_of(reply: Reply) -> Hint:
-    """The hint in a WRONG_GROUP reply. Raises `CodecError`."""
-    num, gid, addresses = reply.fields
-    return Hint(
-        checked_int(num, 0, MAX_NUM, "a number"),
-        None if gid is None else checked_int(gid, 0, MAX_GID, "a group"),
-        None if addresses is None else checked_addresses(addresses),
-    )
-
-
-def level_in(reply: Any) -> int:
-    """The level in a reply to PEER_INFO. Version 0.1.0 does not tell it."""
-    match reply:
-        case [Code.OK, {"level": int(level)}]:
-            return level
-    return FIRST_LEVEL
-
-
-def rows_of(rows: Any) -> Iterator[tuple[bytes, bytes | None, int]]:
-    """The (key, value, version) rows of a reply to SCAN or WATCH. Value None: the key has expired or was removed.
-    Raises `CodecError`."""
-    for row in array(rows):
-        key, value, version = array(row, 3)
-        yield (
-            checked_key(key),
-            None if value is None else checked_value(value),
-            checked_int(version, int(value is not None), (1 << 64) - 1, "a version"),
-        )
-
-
 def error(code: Code, *fields: Any) -> list[Any]:
     """The array of a reply that is not OK."""
-    assert len(fields) == _FIELDS[code], f"{code.name} has {_FIELDS[code]} fields, not {len(fields)}"
+    assert len(fields) == ERROR_FIELDS[code], f"{code.name} has {ERROR_FIELDS[code]} fields, not {len(fields)}"
     return [int(code), *fields]
 
 

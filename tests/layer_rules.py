@@ -14,7 +14,7 @@ LAYERS = {
         "version errors places",
         "config compiled",
         "protocol",
-        "arguments",
+        "arguments replies",
         "txn",
         "machine client",
         "redis",
@@ -38,9 +38,6 @@ LAYERS = {
 # World, host, network and connection are one model of a machine, and each holds the others. They may name each other's types:
 # a protocol for each would only repeat its class.
 ONE_MODEL = "tools/simnet/"
-
-# Imports against the order, and circles by their first module, that are still to be removed.
-PENDING = (*("shardkv/client/api.py:", "shardkv/redis/connection.py:"),)
 
 
 def imported(tree: Tree) -> Iterator[tuple[Source, int, Source]]:
@@ -81,7 +78,7 @@ def layers_are_kept(tree: Tree) -> list[str]:
             own, other = layer_of(source), layer_of(target)
             if own and other and own != other and other[0] >= own[0]:
                 wrong.append(source.found(line, f"{own[1]} imports {other[1]}, which is not below it"))
-    return [line for line in wrong if not line.startswith(PENDING)]
+    return wrong
 
 
 def no_import_circles(tree: Tree) -> list[str]:
@@ -92,8 +89,7 @@ def no_import_circles(tree: Tree) -> list[str]:
             edges[source.path].add(target.path)
     reached = {path: reachable(edges, path) for path in edges}
     circles = {tuple(sorted(other for other in reached[path] if path in reached[other])) for path in edges}
-    wrong = [f"{first}:1: in an import circle with {', '.join(rest)}" for first, *rest in sorted(circles - {()})]
-    return [line for line in wrong if not line.startswith(PENDING)]
+    return [f"{first}:1: in an import circle with {', '.join(rest)}" for first, *rest in sorted(circles - {()})]
 
 
 def is_for_types(source: Source, line: int) -> bool:

@@ -12,9 +12,10 @@ import trio
 from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.client.lock import Lock
-from shardkv.client.watch import Change, Watch
+from shardkv.client.watch import Watch
 from shardkv.machine.watches import RECENT_KEYS
 from shardkv.protocol import continues
+from shardkv.replies import Change
 
 PREFIX = b"{r}"
 ITEM = PREFIX + b"a-"

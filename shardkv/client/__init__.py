@@ -4,9 +4,9 @@ group_caller, controller_caller    calls to one group, until the deadline
 router                             which group serves a shard
 session, compare                   writes that take effect once
 in_flight                          how much may be on its way at a time
-watch, lock                        watches and locks
+scan, watch, lock                  scans, watches and locks
 background                         a Trio loop for clients on asyncio and in threads
-api                                `connect`, `Client` and what they return
+api                                `connect` and `Client`
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from shardkv.client.api import Client as Client
     from shardkv.client.api import Options as Options
-    from shardkv.client.api import Row as Row
-    from shardkv.client.api import Scan as Scan
     from shardkv.client.api import SyncClient as SyncClient
     from shardkv.client.api import SyncScan as SyncScan
     from shardkv.client.api import SyncWatch as SyncWatch
-    from shardkv.client.api import Versioned as Versioned
     from shardkv.client.api import connect as connect
     from shardkv.client.api import connect_sync as connect_sync
+    from shardkv.client.scan import Scan as Scan
+    from shardkv.replies import Row as Row
+    from shardkv.replies import Versioned as Versioned
 
 _NAMES = (
     *("Client", "Options", "Row", "Scan", "SyncClient", "SyncScan", "SyncWatch", "Versioned"),

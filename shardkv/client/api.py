@@ -12,9 +12,8 @@ work runs in a background thread (`shardkv.client.background`), and the caller w
 
 from __future__ import annotations
 
-import heapq
 import os
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from copy import copy
@@ -28,9 +27,7 @@ from typing import (
     Any,
     Concatenate,
     Literal,
-    NamedTuple,
     ParamSpec,
-    Protocol,
     Self,
     TypedDict,
     TypeVar,
@@ -41,20 +38,28 @@ import trio
 
 from shardkv import txn
 from shardkv.arguments import key_bytes, row_limit, ttl_ms, value_bytes, version_number
-from shardkv.client.background import Background, loop
+from shardkv.client.background import Background, Runner, loop, run_here
 from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import GroupCaller, after_a_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.lock import Lock, SyncLock
-from shardkv.client.router import QUERY, GroupFinder, Router, Routing, SingleGroupRouter, decode_routing
-from shardkv.client.session import ClientSession, Write, encoded, result_of
-from shardkv.client.watch import Change, Lookouts, Watch
+from shardkv.client.router import (
+    QUERY,
+    QUERY_FIELDS,
+    GroupFinder,
+    Router,
+    Routing,
+    SingleGroupRouter,
+    routing_of,
+)
+from shardkv.client.scan import Scan
+from shardkv.client.session import ClientSession, Write, encoded, get_result, read_result
+from shardkv.client.watch import Lookouts, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
-    MAX_PAGE_ROWS,
     Check,
     Code,
     Delete,
@@ -62,11 +67,9 @@ from shardkv.protocol import (
     KeyCommand,
     Method,
     Put,
-    Reply,
     SetStep,
     Step,
     Transact,
-    rows_of,
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import Token
@@ -74,6 +77,24 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tls import caller_context
+from shardkv.replies import (
+    Change,
+    KeyRead,
+    Page,
+    Reply,
+    Row,
+    StepResult,
+    TxnOutcome,
+    Versioned,
+    as_number,
+    as_read,
+    code_in,
+    decode_reply,
+    number_of,
+    outcome_of,
+    page_of,
+    ttl_ms_of,
+)
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
 
@@ -95,33 +116,6 @@ A = TypeVar("A")
 P = ParamSpec("P")
 T = TypeVar("T")
 Default = TypeVar("Default")
-
-
-class Versioned(NamedTuple):
-    """A value and its version."""
-
-    value: bytes
-    version: int
-
-
-class Row(NamedTuple):
-    """A key with its value and version, as a scan returns it."""
-
-    key: bytes
-    value: bytes
-    version: int
-
-
-class Runner(Protocol):
-    """Runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio or in a
-    thread."""
-
-    def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
-
-
-def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
-    """The `Runner` for callers that are in this loop themselves."""
-    return work()
 
 
 class Client:
@@ -186,11 +180,7 @@ class Client:
         return default
 
     async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None:
-        reply = await self._read(Method.GET, [raw], raw, deadline_s)
-        if reply.code is Code.NO_KEY:
-            return None
-        result_of(reply, uncertain=False)
-        return Versioned(reply.fields[0], reply.fields[1])
+        return get_result(await self._read(Method.GET, [raw], raw, deadline_s))
 
     async def put(
         self,
@@ -212,28 +202,32 @@ class Client:
         """
         command = Put(key_bytes(key), value_bytes(value), version_number(version))
         if ttl is None and lock is None:
-            return int(await self._run(partial(self._write, command, deadline_s)))
+            return await self._run(partial(self._write, command, deadline_s))
         raw, checks = command.key, [] if command.version is None else [Check(command.key, command.version)]
         if lock is not None:
             checks.append(lock.held)
         step = SetStep(raw, command.value, ttl_ms(ttl))
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
-        held, *found = await self._run(partial(self._write, checked, deadline_s))
-        if held:
-            return int(found[0])
+        done = await self._run(partial(self._transact, checked, deadline_s))
+        if done.held:
+            return as_number(done.results[0])
+        rows = [as_read(result) for result in done.results]
         if lock is not None:
-            row, *found = found
-            if row is None or row[1] != checks[-1].version:
+            lock_row = rows.pop(0)
+            if lock_row is None or lock_row.version != checks[-1].version:
                 raise LockLost(f"the lock {checks[-1].key!r:.60} was lost")
-        if found[0] is None:
+        if not rows:
+            raise Maybe("the write was sent, but its reply says both that the lock is held and that it is not")
+        (key_row,) = rows
+        if key_row is None:
             raise NoKey(f"no such key: {key!r}")
-        raise VersionMismatch(found[0][1])
+        raise VersionMismatch(key_row.version)
 
     async def delete(self, key: str | bytes, version: int | None = None, *, deadline_s: float | None = _DEFAULT) -> int:
         """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
         again, it gets a greater version. Raises the same errors as `put`."""
         command = Delete(key_bytes(key), version_number(version))
-        return int(await self._run(partial(self._write, command, deadline_s)))
+        return await self._run(partial(self._write, command, deadline_s))
 
     async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _DEFAULT) -> int:
         """Add to a number, and return the new one. It is stored as decimal text. A missing key counts as 0. Raises
@@ -268,7 +262,7 @@ class Client:
         """How many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
         raw = key_bytes(key)
         reply = await self._run(lambda: self._read(Method.TTL, [raw], raw, deadline_s))
-        left_ms = result_of(reply, uncertain=False)
+        left_ms = read_result(reply, ttl_ms_of)
         return None if left_ms is None else left_ms / 1000
 
     async def txn(
@@ -287,9 +281,8 @@ class Client:
         command = Transact(tuple(when), steps, tuple(otherwise))
         if not (command.checks or command.steps or command.otherwise):
             return txn.TxnResult(True, [])
-        held, *found = await self._run(partial(self._write, command, deadline_s))
-        done = command.steps if held else command.otherwise
-        return txn.TxnResult(held, [_step_result(step, result) for step, result in zip(done, found, strict=True)])
+        done = await self._run(partial(self._transact, command, deadline_s))
+        return txn.TxnResult(done.held, [_step_result(result) for result in done.results])
 
     async def _read(
         self,
@@ -309,17 +302,26 @@ class Client:
             return await finder.read(method, args, ask_again_s, urgent=self._is_urgent)
         raise Unavailable(finder.timeout_text(limit))
 
-    async def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Any:
-        """Do one write. The deadline covers everything: to find the group, to wait for a free place in the session,
-        and all attempts."""
+    def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Awaitable[int]:
+        """Do a command on one key. Its result is a version."""
+        assert not isinstance(command, Transact), "that is for `_transact`"
+        return self._send(command, encoded(command), number_of, self._deadline(deadline_s))
+
+    async def _transact(self, command: Transact, deadline_s: Any = _DEFAULT) -> TxnOutcome:
+        """Do a transaction."""
         limit = self._deadline(deadline_s)
-        finder = GroupFinder(self._router, command.key)
         try:
             data = encoded(command)
         except Refused:
-            if not isinstance(command, Transact) or not compared_keys(command):
+            if not compared_keys(command):
                 raise
-            return await write_compared(command, self._get, self._write, limit)
+            return await write_compared(command, self._get, self._transact, limit)
+        return await self._send(command, data, partial(outcome_of, command), limit)
+
+    async def _send(self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None) -> T:
+        """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
+        place in the session, and all attempts."""
+        finder = GroupFinder(self._router, command.key)
         write, answered = None, False
         try:
             with _NO_DEADLINE if limit is None else trio.move_on_after(limit):
@@ -340,7 +342,7 @@ class Client:
                     else:
                         finder.served(group)
                         answered = True
-                        return write.finish(reply)
+                        return write.finish(reply, decode)
             uncertain = write is not None and write.uncertain
             raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
         except Refused as refused:
@@ -355,7 +357,7 @@ class Client:
         """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
         before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
         with trio.move_on_after(RELEASE_S):
-            await call_each(self._kept_values(), lambda key: self._write(Transact((Check(key),), ()), None))
+            await call_each(self._kept_values(), lambda key: self._transact(Transact((Check(key),), ()), None))
 
     def _kept_values(self) -> list[bytes]:
         return [] if self._session is None else self._session.kept_values()
@@ -391,7 +393,7 @@ class Client:
         async def one(key: K) -> int:
             command = commands[key]
             in_flight = self._in_flight[self._router.owner(command.key)]
-            return int(await in_flight.use(len(command.value), lambda: self._write(command, limit), limit))
+            return await in_flight.use(len(command.value), lambda: self._write(command, limit), limit)
 
         return await self._run(lambda: call_each(commands, one))
 
@@ -447,19 +449,15 @@ class Client:
             return len((await self._router.config()).shards)
         raise Unavailable(GroupFinder(self._router, 0).timeout_text(limit))
 
-    async def _page(
-        self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT
-    ) -> tuple[list[Row], bytes | None]:
-        """One page of one shard: its rows, and where the next page begins; None after the last page."""
+    async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
+        """One page of one shard."""
         args = [shard, start, stop, limit, MAX_PAGE_BYTES]
         in_flight = self._in_flight[self._router.owner(shard)]
         seconds = self._deadline(deadline_s)
         reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
-        result_of(reply, uncertain=False)
-        found = list(rows_of(reply.fields[0]))
-        rows = [Row(key, value, version) for key, value, version in found if value is not None]
-        in_flight.learn_size(sum(len(row.key) + len(row.value) for row in rows))
-        return rows, found[-1][0] + b"\0" if reply.fields[1] else None
+        page = read_result(reply, page_of)
+        in_flight.learn_size(sum(len(row.key) + len(row.value) for row in page.rows))
+        return page
 
     async def _old_page(
         self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any
@@ -476,91 +474,16 @@ class Client:
             return object.__getattribute__(self, "_old_page" if name == "page" else name)
 
 
-class Scan:
-    """The rows of a range of keys, in order. Reads one page per shard at a time, and keeps nothing open in between.
-    After an error or a cancelled step, iterate again: it continues with the missing page.
-
-    Invariant: each shard that may have more rows is in one of two places. If its page has rows left, it is in `_heap`
-    with its next key. Otherwise it is in `_wanted` with the first key of its next page.
-    """
-
-    def __init__(self, client: Client, start: bytes, stop: bytes | None, limit: int | None, deadline_s: Any) -> None:
-        self._client = client
-        self._start = start
-        self._stop = stop
-        self._left = limit
-        self._page_rows = MAX_PAGE_ROWS
-        """The most rows to ask for at a time."""
-        self._deadline = deadline_s
-        self._rows: deque[Row] = deque()
-        """The next rows. They stay here if the step that read them is cancelled."""
-        self._merging = trio.Lock()
-        self._heap: list[tuple[bytes, int]] = []
-        self._pages: dict[int, list[Row]] = {}
-        self._after: dict[int, bytes | None] = {}
-        """Where the next page of a shard begins; None after the last page."""
-        self._wanted: dict[int, bytes] | None = None
-
-    def __aiter__(self) -> Scan:
-        return self
-
-    async def __anext__(self) -> Row:
-        if not self._rows:
-            await self._client._run(self._merge)
-        if not self._rows:
-            raise StopAsyncIteration
-        return self._rows.popleft()
-
-    async def _merge(self) -> None:
-        """Collect the next rows, until a shard needs its next page. The lock is for clients in the background: a
-        cancelled step may still be running there when the next one begins."""
-        async with self._merging:
-            if self._rows or self._left == 0:
-                return
-            if self._wanted is None:
-                self._wanted = dict.fromkeys(range(await self._client._shards(self._deadline)), self._start)
-            if self._wanted:
-                await self._fill(self._wanted)
-            rows: list[Row] = []
-            while self._heap and not self._wanted and len(rows) < self._page_rows and len(rows) != self._left:
-                rows.append(self._pop(self._wanted))
-            if self._left is not None:
-                self._left -= len(rows)
-            self._rows.extend(rows)
-
-    def _pop(self, wanted: dict[int, bytes]) -> Row:
-        """Take the next row. If it was the last one of its page and the shard has more, ask for the next page."""
-        _, shard = heapq.heappop(self._heap)
-        page = self._pages[shard]
-        row = page.pop()
-        if page:
-            heapq.heappush(self._heap, (page[-1].key, shard))
-        elif (after := self._after.pop(shard)) is not None:
-            wanted[shard] = after
-        return row
-
-    async def _fill(self, wanted: dict[int, bytes]) -> None:
-        """Read the pages that are wanted. If reading one fails, it stays wanted."""
-
-        async def one(shard: int) -> None:
-            limit = min(self._left or self._page_rows, self._page_rows)
-            rows: list[Row] = []
-            after: bytes | None = wanted[shard]
-            while after is not None and not rows:  # all rows of a page may have expired
-                rows, after = await self._client._page(shard, after, self._stop, limit, self._deadline)
-            del wanted[shard]
-            if rows:
-                self._pages[shard] = rows[::-1]
-                self._after[shard] = after
-                heapq.heappush(self._heap, (rows[0].key, shard))
-
-        for failed in (await call_each(list(wanted), one)).values():
-            if isinstance(failed, KvError):
-                raise failed
+def _step_result(result: StepResult) -> Any:
+    """As `TxnResult` has it."""
+    return Versioned(result.value, result.version) if isinstance(result, KeyRead) else _as_sent(result)
 
 
-def _step_result(step: Step, result: Any) -> Any:
-    return None if result is None else Versioned(*result[:2]) if isinstance(step, GetStep) else result
+def _as_sent(result: StepResult) -> Any:
+    """Programs get the results of a transaction inside of another one as plain lists."""
+    if isinstance(result, TxnOutcome):
+        return [result.held, *map(_as_sent, result.results)]
+    return list(result) if isinstance(result, KeyRead) else result
 
 
 # --- connecting ------------------------------------------------------------------------------------------------------
@@ -610,11 +533,11 @@ def make_client(
     control = ControllerCaller(rpc, controllers, rng=rng)
 
     async def query() -> Routing:
-        reply = await control.call(QUERY, [None], deadline_s=None)
-        if reply[0] != Code.OK:
-            raise Refused(f"the controllers refused a query: {reply!r:.100}")
+        body = await control.call(QUERY, [None], deadline_s=None)
+        if code_in(body) is not Code.OK:
+            raise Refused(f"the controllers refused a query: {body!r:.100}")
         try:
-            return decode_routing(reply[1:])
+            return routing_of(decode_reply(body, QUERY_FIELDS))
         except CodecError as error:
             raise Refused(f"the controllers replied in another format: {error}") from error
 

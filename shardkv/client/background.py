@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from threading import RLock, Thread
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import trio
 
@@ -23,6 +23,18 @@ if TYPE_CHECKING:
     import asyncio
 
 T = TypeVar("T")
+
+
+class Runner(Protocol):
+    """Runs `work` in the client's Trio loop, and returns the result to the caller, on Trio, on asyncio or in a
+    thread."""
+
+    def __call__(self, work: Callable[[], Awaitable[T]], /) -> Awaitable[T]: ...
+
+
+def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
+    """The `Runner` for callers that are in this loop themselves."""
+    return work()
 
 
 class Loop:

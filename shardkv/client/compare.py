@@ -8,15 +8,15 @@ version ever comes back, so if these hold, the values are still the same. Otherw
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
 
 import trio
 
 from shardkv.client.session import check_steps, encoded
 from shardkv.errors import Unavailable
 from shardkv.protocol import Check, GetStep, KeyCommand, Step, Transact
+from shardkv.replies import TxnOutcome, Versioned, as_outcome
 
-Found = Mapping[bytes, tuple[bytes, int] | None]
+Found = Mapping[bytes, Versioned | None]
 """The value and the version of some keys; None for a missing one."""
 
 
@@ -42,22 +42,22 @@ def _guarded(command: Transact, found: Found) -> Transact:
         if check.value is None:
             return check
         row = found[check.key]
-        if row is not None and row[0] == check.value:
+        if row is not None and row.value == check.value:
             return check._replace(value=None)
         return Check(check.key, 0, b"")  # no key is missing and has a value
 
     steps = list(_steps_of(command))
     at, first = next((at, step) for at, step in enumerate(steps) if isinstance(step, Transact))
     steps[at] = first._replace(checks=tuple(map(decided, first.checks)))
-    return Transact(tuple(Check(key, 0 if row is None else row[1]) for key, row in found.items()), tuple(steps))
+    return Transact(tuple(Check(key, 0 if row is None else row.version) for key, row in found.items()), tuple(steps))
 
 
 async def write_compared(
     command: Transact,
-    get: Callable[[bytes, float | None], Awaitable[tuple[bytes, int] | None]],
-    write: Callable[[Transact, float | None], Awaitable[list[Any]]],
+    get: Callable[[bytes, float | None], Awaitable[Versioned | None]],
+    write: Callable[[Transact, float | None], Awaitable[TxnOutcome]],
     deadline_s: float | None,
-) -> list[Any]:
+) -> TxnOutcome:
     """Do a command that has `compared_keys`, and return what `write` would. `get` and `write` take the seconds that are
     left. Raises their errors, and `Refused` before any call if the command is too long even without the values."""
     keys, began = compared_keys(command), trio.current_time()
@@ -73,6 +73,6 @@ async def write_compared(
 
     while True:
         found = {key: await get(key, left_s()) for key in keys}
-        unchanged, *results = await write(_guarded(command, found), left_s())
-        if unchanged:
-            return results[0] if command.checks else [True, *results]
+        done = await write(_guarded(command, found), left_s())
+        if done.held:
+            return as_outcome(done.results[0]) if command.checks else done

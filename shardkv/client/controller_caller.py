@@ -14,10 +14,11 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, reply_array
-from shardkv.protocol import Code, Method, checked_addresses
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.replies import controllers_in, reply_array
 
 OLD_S = 60.0
 """After this time the next call asks for the addresses again."""
@@ -76,9 +77,7 @@ class ControllerCaller(GroupCaller):
         controllers are silent, nobody can tell which peer has the newest settings."""
         try:
             body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=ATTEMPT_S))
-            if len(body) < 2 or body[0] != Code.OK or type(body[1]) is not dict:
-                return
-            told = checked_addresses(body[1].get("controllers"))
+            told = controllers_in(body)
         except (CallFailed, CodecError):
             return
         kept = (*self._given, self.likely_leader) if replace else self.addresses

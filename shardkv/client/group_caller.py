@@ -23,8 +23,9 @@ import trio
 
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Code, Method
-from shardkv.raftlog.codec import CodecError, array, loads
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, WrongServer
+from shardkv.replies import code_in, leader_in, reason_in, reply_array
 
 ATTEMPT_S = 1.0
 """How long the first attempt may take."""
@@ -82,9 +83,9 @@ def after_a_lost_reply(refused: Refused) -> Maybe:
     return Maybe(f"an earlier attempt may have taken effect; this one was refused: {refused}")
 
 
-def reply_array(body: Any) -> list[Any]:
-    """The array in a reply's body. The body of a reply to WRITE may be the bytes from the log. Raises `CodecError`."""
-    return array(loads(body) if type(body) is bytes else body)
+def another_format(error: CodecError) -> Refused:
+    """The error of a read whose reply cannot be decoded."""
+    return Refused(f"the server replied in another format: {error}")
 
 
 class RoundTrip:
@@ -253,24 +254,25 @@ class GroupCaller:
         except CodecError as error:
             self._next_after(server)
             return Attempt(None, True, f"{server} replied in another format: {error}")
-        if answer[:1] == [Code.NOT_LEADER]:
-            hint = answer[2] if len(answer) > 2 else None
-            if isinstance(hint, str) and hint != server:
+        code = code_in(answer)
+        if code is Code.NOT_LEADER:
+            hint = leader_in(answer)
+            if hint is not None and hint != server:
                 self.likely_leader = hint
                 if hint not in self.addresses:
                     self.addresses = (*self.addresses, hint)
             else:
                 self._next_after(server)
             return Attempt(None, False, f"{server} does not lead group {self.gid}")
-        if answer[:1] == [Code.LATER]:  # it leads, so there is no use in asking another peer
+        if code is Code.LATER:  # it leads, so there is no use in asking another peer
             await trio.sleep(BUSY_S * self._rng.uniform(0.5, 1.0))
             return Attempt(None, False, f"{server} has too much to do")
-        if answer[:1] == [Code.MAYBE]:
+        if code is Code.MAYBE:
             self._next_after(server)
-            return Attempt(None, True, f"{server}: {answer[1] if len(answer) > 1 else 'unknown outcome'}")
+            return Attempt(None, True, f"{server}: {reason_in(answer)}")
         request.trip.add(trio.current_time() - began)
         self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
-        if answer[:1] == [Code.NOT_YET]:
+        if code is Code.NOT_YET:
             self._next_after(server)  # this peer is behind, perhaps for long: it may be cut off from the others
         return Attempt(answer, False, "")
 

@@ -19,24 +19,23 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 import trio
 
 from shardkv import txn
 from shardkv.arguments import key_bytes, ttl_ms
+from shardkv.client.background import Runner
+from shardkv.client.router import Router
 from shardkv.client.watch import SILENT_S, Watch
 from shardkv.errors import KvError, LockHeld, LockLost, Maybe, Unavailable
-from shardkv.protocol import Check
-
-if TYPE_CHECKING:
-    from shardkv.client.api import Client
-
+from shardkv.protocol import Check, Step
+from shardkv.replies import Versioned
 
 RETRY_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""
@@ -49,13 +48,35 @@ WAKE_S = 0.25
 """How often a holder looks at its clocks. Trio's timers stand still during a suspend."""
 
 
+class LockClient(Protocol):
+    """What a lock uses of a `Client`."""
+
+    _run: Runner
+    _router: Router
+    deadline_s: float | None
+
+    def here(self) -> LockClient:
+        """See `Client.here`."""
+        ...
+
+    async def txn(
+        self, *steps: Step, when: Iterable[Check] = (), otherwise: Iterable[Step] = (), deadline_s: float | None = ...
+    ) -> txn.TxnResult:
+        """See `Client.txn`."""
+        ...
+
+    def watch(self, key: bytes) -> Watch:
+        """See `Client.watch`."""
+        ...
+
+
 class Lock:
     """A lock by name. Use it as `async with kv.lock("nightly", ttl=30) as lock`. It is released at the end of the block.
 
     If the lock is lost, the block is cancelled and raises `LockLost`. Tasks that share this object exclude each other, too.
     """
 
-    def __init__(self, client: Client, name: str | bytes, ttl: float, deadline_s: float | None) -> None:
+    def __init__(self, client: LockClient, name: str | bytes, ttl: float, deadline_s: float | None) -> None:
         self._key = key_bytes(name)
         self._ttl = (ttl_ms(ttl) or 0) / 1000
         self._caller = client
@@ -347,14 +368,17 @@ class _Hold:
             when=[txn.check(self._key, version=0)],
             otherwise=[txn.get(self._key)],
         )
-        found = done.results[0]
-        if not done and found.value != self._value:
+        if done:
+            self._news.held_at = -inf
+            return int(done.results[0])
+        holder: Versioned | None = done.results[0]
+        if holder is None or holder.value != self._value:
             self._may_be_stored, self._news.held_at = before, trio.current_time()
             return 0
         self._news.held_at = -inf
-        if not done and not await self._prolong(found.version):  # an earlier attempt has stored it, who knows when
+        if not await self._prolong(holder.version):  # an earlier attempt has stored it, who knows when
             raise Unavailable("it has expired before their answer came")
-        return int(found if done else found.version)
+        return holder.version
 
     async def _prolong(self, token: int) -> bool:
         held = Check(self._key, token)

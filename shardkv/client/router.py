@@ -25,16 +25,18 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.client.group_caller import ATTEMPT_S, GroupCaller, another_format, next_attempt_s
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import Maybe, Refused
-from shardkv.protocol import OK_FIELDS, Code, Hint, Method, Reply, decode_reply, hint_of
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
+from shardkv.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 
 QUERY = 32
+QUERY_FIELDS = 3
 
 REPORT = 39
 """REPORT [gid, {peer name: address}] -> []. A peer sends this when it starts, so that the controllers know its
@@ -66,7 +68,7 @@ def encode_routing(routing: Routing) -> list[Any]:
 
 def decode_routing(fields: list[Any]) -> Routing:
     """Decode the fields of the OK reply to QUERY. Raises `CodecError`."""
-    current, following, addresses = array(fields, 3)
+    current, following, addresses = array(fields, QUERY_FIELDS)
     if type(current) is not str or type(following) not in (str, type(None)):
         raise CodecError("no configuration: not a text")
     known: dict[int, tuple[str, ...]] = {}
@@ -81,6 +83,11 @@ def decode_routing(fields: list[Any]) -> Routing:
         )
     except (ValueError, TypeError) as error:
         raise CodecError(f"not a configuration: {error}") from error
+
+
+def routing_of(reply: Reply) -> Routing:
+    """The OK reply to QUERY. Raises `CodecError`."""
+    return decode_routing(list(reply.fields))
 
 
 # --- what a client knows ---------------------------------------------------------------------------------------------
@@ -331,7 +338,7 @@ class GroupFinder:
             try:
                 reply = decode_reply(attempt.reply, OK_FIELDS[method])
             except CodecError as error:
-                raise Refused(f"the server replied in another format: {error}") from error
+                raise another_format(error) from error
             if reply.code is not Code.WRONG_GROUP:
                 self.served(group)
                 return reply
@@ -352,7 +359,7 @@ class GroupFinder:
         try:
             hint = hint_of(reply)
         except CodecError as error:
-            raise Refused(f"the server replied in another format: {error}") from error
+            raise another_format(error) from error
         if self.router.moved(self.shard, hint):
             self._detour, self._detour_at = False, inf
             return

@@ -17,31 +17,34 @@ client raises `Maybe`.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
 from random import Random, SystemRandom
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, next_attempt_s
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, another_format, next_attempt_s
 from shardkv.client.router import GroupFinder
-from shardkv.errors import Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
+from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.protocol import (
     COMMAND_BYTES_MAX,
     MAX_STEPS,
     MAX_VALUE_BYTES,
+    WOULD_HAVE,
     Code,
     Command,
     KeyCommand,
     Method,
-    Reply,
     Transact,
-    decode_reply,
     encode_command,
-    ok_fields,
 )
 from shardkv.raftlog.codec import CodecError
+from shardkv.replies import Reply, Versioned, decode_reply, has_values, number_of, ok_fields, reason_of, versioned_of
+
+T = TypeVar("T")
 
 # --- sessions --------------------------------------------------------------------------------------------------------
 
@@ -101,7 +104,8 @@ class ShardSession:
             if trio.current_time() >= self.recent_until:
                 reply = await finder.read(Method.TICK, [finder.shard], urgent=True)
                 # A server that does not know this call refuses it. Then the reply to the write tells the tick.
-                self.seen(reply.fields[0] if reply.code is Code.OK and type(reply.fields[0]) is int else 0)
+                with suppress(CodecError):
+                    self.seen(number_of(reply) if reply.code is Code.OK else None)
                 self.recent_until = trio.current_time() + RECENT_S
 
     def _let_in(self) -> None:
@@ -190,32 +194,46 @@ def encoded(command: KeyCommand) -> bytes:
     return data
 
 
-def _has_bytes(result: Any) -> bool:
-    return any(map(_has_bytes, result)) if type(result) is list else type(result) is bytes
-
-
-def result_of(reply: Reply, *, uncertain: bool) -> Any:
-    """The first field of an OK reply. Raises the error that any other reply stands for. `uncertain`: an earlier
-    attempt without a session may have taken effect. Then NO_KEY and VERSION do not prove that nothing was written."""
+def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
+    """The error that a reply stands for if it is not OK. `uncertain`: an earlier attempt without a session may have taken
+    effect. Then NO_KEY and VERSION do not prove that nothing was written. Raises `CodecError`."""
     match reply.code:
-        case Code.OK:
-            return reply.fields[0] if reply.fields else None
         case Code.NO_KEY:
-            raise Maybe("an earlier attempt may have deleted the key") if uncertain else NoKey("no such key")
+            return Maybe("an earlier attempt may have deleted the key") if uncertain else NoKey("no such key")
         case Code.VERSION:
             if uncertain:
-                raise Maybe(f"the key has version {reply.fields[0]}; an earlier attempt may have written it")
-            raise VersionMismatch(reply.fields[0])
+                return Maybe(f"the key has version {number_of(reply)}; an earlier attempt may have written it")
+            return VersionMismatch(number_of(reply))
         case Code.NO_SPACE:
-            raise Unavailable("the servers are short of disk space: only deletes are accepted")
+            return Unavailable("the servers are short of disk space: only deletes are accepted")
         case Code.NOT_A_NUMBER:
-            raise NotANumber(reply.fields[0])
+            return NotANumber(reason_of(reply))
         case Code.SEVERAL_SHARDS:
-            raise SeveralShards(reply.fields[0])
-        case Code.TOO_LARGE if " would have " in reply.why:  # these words lack the limit, and are fixed: see `reasons`
-            raise Refused(f"{reply.why}; at most {MAX_VALUE_BYTES}")
+            return SeveralShards(reason_of(reply))
+        case Code.TOO_LARGE if WOULD_HAVE in reply.why:  # that text lacks the limit
+            return Refused(f"{reply.why}; at most {MAX_VALUE_BYTES}")
         case _:
-            raise Refused(reply.why)
+            return Refused(reply.why)
+
+
+def result_of(reply: Reply, decode: Callable[[Reply], T], *, uncertain: bool = False) -> T:
+    """What `decode` makes of an OK reply. Raises `failure_of` any other reply, and `CodecError`."""
+    if reply.code is Code.OK:
+        return decode(reply)
+    raise failure_of(reply, uncertain=uncertain)
+
+
+def read_result(reply: Reply, decode: Callable[[Reply], T]) -> T:
+    """`result_of` a read. Raises only `KvError`."""
+    try:
+        return result_of(reply, decode)
+    except CodecError as error:
+        raise another_format(error) from error
+
+
+def get_result(reply: Reply) -> Versioned | None:
+    """`read_result` of a GET; None if the key is missing."""
+    return None if reply.code is Code.NO_KEY else read_result(reply, versioned_of)
 
 
 class Write:
@@ -274,14 +292,17 @@ class Write:
         """See `ShardSession.values`."""
         if session.values is not None and session.values[0] < self.header.acked_below:
             session.values = None
-        if isinstance(self.command, Transact) and _has_bytes(reply.fields[0]):
+        if isinstance(self.command, Transact) and has_values(reply):
             session.values = max(session.values or (0, b""), (self.header.seq, self.command.key))
 
-    def finish(self, reply: Reply) -> Any:
-        """The new version, or the deleted one, or the results of a transaction. Raises the errors of `result_of`."""
+    def finish(self, reply: Reply, decode: Callable[[Reply], T]) -> T:
+        """What `decode` makes of the reply, if that is OK. Raises only `KvError`."""
         if self.uncertain and reply.code in (Code.NO_SPACE, Code.REFUSED):
             raise Maybe(f"an earlier attempt may have taken effect; this one was refused: {reply.why}")
-        return result_of(reply, uncertain=self.uncertain and self.session is None)
+        try:
+            return result_of(reply, decode, uncertain=self.uncertain and self.session is None)
+        except CodecError as error:
+            raise Maybe(f"the write was sent, but its group replied in another format: {error}") from error
 
     def end(self) -> None:
         """No attempt follows."""

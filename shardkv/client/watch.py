@@ -19,30 +19,29 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Lock
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, Protocol, Self
 
 import trio
 
-from shardkv.client.group_caller import GroupCaller
-from shardkv.client.session import result_of
-from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import (
-    MAX_KEY_BYTES,
-    MAX_PAGE_ROWS,
-    OK_FIELDS,
-    WATCH_S,
-    Code,
-    Method,
-    Reply,
-    continues,
-    decode_reply,
-    rows_of,
-)
+from shardkv.client.group_caller import GroupCaller, another_format
+from shardkv.client.router import Router
+from shardkv.client.scan import PageReader, Scan
+from shardkv.client.session import failure_of, read_result
+from shardkv.errors import Unavailable
+from shardkv.protocol import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S, Code, Method, continues
 from shardkv.raftlog.codec import CodecError
+from shardkv.replies import (
+    OK_FIELDS,
+    Change,
+    Changes,
+    Reply,
+    Row,
+    changes_of,
+    code_in,
+    decode_reply,
+    number_of,
+)
 from shardkv.store.records import prefix_stop
-
-if TYPE_CHECKING:
-    from shardkv.client.api import Client, Row, Scan
 
 ASK_AGAIN_S = WATCH_S + 5.0
 """If there is no answer after this time, the request or its reply is lost."""
@@ -57,19 +56,6 @@ REST_S = 0.2
 
 _NOWHERE = (1 << 64) - 1
 """The position of a caller who has only a part of the present state. No peer continues there, so it gives a reset."""
-
-
-class Change(NamedTuple):
-    """The newest state of a key. A removed or missing key has the value None and the version 0.
-
-    If `reset` is true, the other fields are empty: the client may have missed changes, for example because it was away
-    for long. Forget all keys. Their present state follows.
-    """
-
-    key: bytes
-    value: bytes | None
-    version: int
-    reset: bool = False
 
 
 _RESET = Change(b"", None, 0, reset=True)
@@ -110,13 +96,28 @@ class _Shard:
     running: set[Callable[..., Any]] = field(default_factory=set)
 
 
+class ChangeReader(PageReader, Protocol):
+    """What a watch uses of a `Client`."""
+
+    _router: Router
+    _lookouts: Lookouts
+
+    def here(self) -> ChangeReader:
+        """See `Client.here`."""
+        ...
+
+    async def _read(
+        self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any, *, ask_again_s: float | None = None
+    ) -> Reply: ...
+
+
 class Watch:
     """The changes of one key, or of all keys with a prefix, without an end: `async for change in kv.watch(...)`.
 
     Each key arrives in its newest state; older states may be left out. After an error or a cancelled step, iterate again.
     """
 
-    def __init__(self, client: Client, prefix: bytes, exact: bool, after: str) -> None:
+    def __init__(self, client: ChangeReader, prefix: bytes, exact: bool, after: str) -> None:
         self._caller = client
         self._client = client.here()
         self._prefix = prefix
@@ -203,9 +204,8 @@ class Watch:
             self._shards = {
                 n: _Shard(n, await self._present(n, None), was_read=True, is_found=True, may_wait=True) for n in numbers
             }
-            self._scan = client.scan(start=self._prefix, stop=self._stop, deadline_s=None)
-            if self._exact:
-                self._scan._wanted = {numbers[0]: self._prefix}  # it must not wait for other groups
+            only = numbers[0] if self._exact else None  # it must not wait for other groups
+            self._scan = Scan(client, self._prefix, self._stop, None, None, shard=only)
         elif set(self._after) == set(numbers) and _NOWHERE not in self._after.values():
             self._shards = {
                 n: _Shard(n, self._after[n], is_whole=False, learning=_Pages(self._prefix)) for n in numbers
@@ -223,7 +223,7 @@ class Watch:
         """The present position of a shard."""
         args = [number, self._prefix, self._exact, None]
         reply = await self._client._read(Method.WATCH, args, number, deadline_s, ask_again_s=LOOK_S)
-        return int(result_of(reply, uncertain=False))
+        return read_result(reply, changes_of).position
 
     async def _read_state(self, scan: Scan) -> None:
         """Take the next key of the present state."""
@@ -258,7 +258,7 @@ class Watch:
             self._failure = RuntimeError("this client is closed")
             raise
         except CodecError as error:
-            self._failure = Refused(f"the server replied in another format: {error}")
+            self._failure = another_format(error)
         except Exception as error:  # noqa: BLE001  # tidy: the caller gets it
             self._failure = error
         finally:
@@ -273,20 +273,22 @@ class Watch:
         if shard.comparing is not None:
             await self._compare(shard, shard.comparing)
             return
-        reply = await (self._wait(shard) if shard.may_wait else self._ask(shard))
-        if reply is None or not self._is_current(shard):
+        answer = await (self._wait(shard) if shard.may_wait else self._ask(shard))
+        if answer is None or not self._is_current(shard):
             return
-        if reply.code is not Code.BEHIND:
-            self._take(shard, int(result_of(reply, uncertain=False)), list(rows_of(reply.fields[1])))
-            if not (shard.may_wait or reply.fields[1]):
+        if isinstance(answer, Changes):
+            self._take(shard, answer)
+            if not (shard.may_wait or answer.changes):
                 await trio.sleep(REST_S)
-        elif shard.is_whole and continues(shard.position, reply.fields[0]):
-            shard.comparing = _Pages(self._prefix, reply.fields[0], set(shard.versions))
+        elif answer.code is not Code.BEHIND:
+            raise failure_of(answer)
+        elif shard.is_whole and continues(shard.position, present := number_of(answer)):
+            shard.comparing = _Pages(self._prefix, present, set(shard.versions))
             await trio.sleep(REST_S if shard.was_read else 0)
         else:
             self._reset(list(self._shards))
 
-    async def _ask(self, shard: _Shard) -> Reply | None:
+    async def _ask(self, shard: _Shard) -> Changes | Reply | None:
         """Find the group as every call does, and ask for the changes so far. None if the peer is too old for that."""
         has_learned = shard.learning is None
         args = [shard.number, self._prefix, self._exact, shard.position]
@@ -295,26 +297,27 @@ class Watch:
             await self._present(shard.number, STEP_S)
             shard.is_found = shard.may_wait = True
             return None
-        if has_learned and reply.code is Code.OK and reply.fields[2]:
+        answer = _answer(reply)
+        if has_learned and isinstance(answer, Changes) and answer.complete:
             shard.is_whole = True
         shard.is_found, shard.may_wait = True, shard.is_whole or shard.learning is not None
-        return reply
+        return answer
 
-    async def _wait(self, shard: _Shard) -> Reply | None:
+    async def _wait(self, shard: _Shard) -> Changes | Reply | None:
         """Wait at the leader for a change. None if it does not answer, or does not serve the shard."""
         args = [shard.number, self._prefix, self._exact, shard.position]
         group = self._client._router.group(shard.number, ahead=False)
         if group is not None:
             with self._client._lookouts.waiting_at(group) as shard.waiting:
                 attempt = await group.attempt(Method.WATCH, args, ASK_AGAIN_S, late_s=LOOK_S)
-                if attempt.reply is not None and attempt.reply[:1] != [Code.WRONG_GROUP]:
-                    return decode_reply(attempt.reply, OK_FIELDS[Method.WATCH])
+                if attempt.reply is not None and code_in(attempt.reply) is not Code.WRONG_GROUP:
+                    return _answer(decode_reply(attempt.reply, OK_FIELDS[Method.WATCH]))
         shard.is_found = shard.may_wait = False
         return None
 
-    def _take(self, shard: _Shard, position: int, rows: list[tuple[bytes, bytes | None, int]]) -> None:
-        versions = shard.versions
-        changes = [Change(*row) for row in rows if not shard.was_read or versions.get(row[0], 0) != row[2]]
+    def _take(self, shard: _Shard, answer: Changes) -> None:
+        versions, position = shard.versions, answer.position
+        changes = [one for one in answer.changes if not shard.was_read or versions.get(one.key, 0) != one.version]
         for key, _, version, _ in changes:
             if version or shard.learning is not None:
                 versions[key] = version
@@ -355,6 +358,11 @@ class Watch:
             shard.versions = {key: version for key, version in shard.versions.items() if version}
             shard.learning, shard.may_wait = None, False
             shard.waiting.cancel()
+
+
+def _answer(reply: Reply) -> Changes | Reply:
+    """The changes, or the reply itself if it is not OK."""
+    return changes_of(reply) if reply.code is Code.OK else reply
 
 
 def _positions(after: str) -> dict[int, int]:

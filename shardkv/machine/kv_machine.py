@@ -55,6 +55,7 @@ from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
 from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
 
@@ -86,20 +87,6 @@ _WORDS = {
     SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
     SessionRefusal.WINDOW_FULL: "too many operations of the client are open",
 }
-
-
-class ShardStatus(NamedTuple):
-    """The state of a shard: a row of STATUS, in this order. `size` is in bytes. `gid` is the group that the shard
-    went to."""
-
-    shard: int
-    state: str
-    num: int
-    gid: int | None
-    rows: int
-    size: int
-    sessions: int
-    tick: int
 
 
 class _Place(NamedTuple):

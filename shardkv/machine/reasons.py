@@ -12,7 +12,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
-from shardkv.protocol import Code, error
+from shardkv.protocol import WOULD_HAVE, Code, error
 from shardkv.raftlog.codec import dumps, loads
 
 
@@ -36,7 +36,7 @@ class Reason(IntEnum):
 _WORDS: dict[int, tuple[Code, str]] = {
     Reason.WORK: (Code.TOO_LARGE, "a transaction reads and writes at most {} bytes"),
     Reason.RESULT: (Code.TOO_LARGE, "a transaction returns at most {} bytes"),
-    Reason.VALUE: (Code.TOO_LARGE, "{!r:.60} would have {} bytes"),
+    Reason.VALUE: (Code.TOO_LARGE, "{!r:.60}" + WOULD_HAVE + "{} bytes"),
     Reason.SUM: (Code.NOT_A_NUMBER, "{!r:.60} would not fit into 64 bits"),
     Reason.NO_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer"),
     Reason.LONG_INTEGER: (Code.NOT_A_NUMBER, "{!r:.60} is not an integer of 64 bits"),

@@ -23,7 +23,7 @@ from shardkv.peer.exports import ExportKeeper
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
-from shardkv.protocol import Code, Method, level_in
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.integrity import Scrub
@@ -36,6 +36,7 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
+from shardkv.replies import level_in
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast

@@ -41,6 +41,7 @@ from shardkv.raftlog.machine import (
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.types import Shortage
+from shardkv.replies import code_in, quiet_position_in
 from shardkv.store.failpoints import failpoint
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
@@ -183,27 +184,28 @@ class GroupServer:
                 self._expire_first(request, lambda: self._watch(request, position, until, now_ms))
             elif type(found) is not list:
                 request.reply(self._not_read(found))
-            elif found[0] == Code.WRONG_GROUP and args[3] != request.args[3]:
+            elif code_in(found) is Code.WRONG_GROUP and args[3] != request.args[3]:
                 request.reply([int(Code.OK), args[3], []])  # the next group knows no earlier position
-            elif found[0] != Code.OK or found[2] or args[3] is None:
+            elif args[3] is None or (quiet := quiet_position_in(found)) is None:
                 request.reply(found)
             else:
                 shard, prefix, exact, _ = args
+                seen = quiet
                 end = until or trio.current_time() + WATCH_S
 
                 def again(reached: int) -> None:
                     request.rest(resting=False)
-                    self._watch(request, max(found[1], reached), end)
+                    self._watch(request, max(seen, reached), end)
 
                 def over(reached: int) -> None:
                     request.rest(resting=False)
-                    reached = max(found[1], reached)
+                    reached = max(seen, reached)
                     if self.group.is_leader() or reached != request.args[3]:
                         request.reply([int(Code.OK), reached, []])
                     else:
                         request.reply(self.not_leader(self.group.leader()))
 
-                if self.watchers.add(Watch(shard, prefix, exact), Waiting(request.token, end, again, over), found[1]):
+                if self.watchers.add(Watch(shard, prefix, exact), Waiting(request.token, end, again, over), seen):
                     request.rest(resting=True)
                 else:
                     request.reply(error(Code.LATER))

@@ -20,6 +20,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.protocol import Code, checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
+from shardkv.replies import Reply, decode_reply
 
 ASK_S = 2.0
 """How often a peer asks for the list, in seconds."""
@@ -60,6 +61,11 @@ def checked_grants(value: Any) -> tuple[Grant, ...]:
     return tuple(checked_grant(row) for row in rows)
 
 
+def grants_of(reply: Reply) -> tuple[Grant, ...]:
+    """The OK reply to TOKENS. Raises `CodecError`."""
+    return checked_grants(reply.fields[0])
+
+
 class TokenWatch:
     """Keeps one peer's list of tokens up to date. Calls `changed` after each change."""
 
@@ -76,9 +82,9 @@ class TokenWatch:
             self._take(checked_grants(loads(self._file.read_bytes())))
         while True:
             with suppress(Unavailable, Refused, CodecError):
-                body = await self._controllers.call(TOKENS, [], deadline_s=ASK_S)
-                if body[0] == Code.OK:
-                    self._take(checked_grants(array(body, 2)[1]))
+                reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=ASK_S), 1)
+                if reply.code is Code.OK:
+                    self._take(grants_of(reply))
             await trio.sleep(ASK_S)
 
     def _take(self, grants: tuple[Grant, ...]) -> None:

@@ -14,18 +14,19 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import sha1
-from itertools import groupby, takewhile
+from itertools import groupby
 from random import SystemRandom
 from typing import Any, NamedTuple
 
 import trio
 
 from shardkv.arguments import key_bytes
-from shardkv.client.api import Client, Row
+from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each
-from shardkv.client.session import result_of
+from shardkv.client.session import get_result, read_result
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
+from shardkv.machine.shards import State
 from shardkv.protocol import (
     KEEP_TTL,
     MAX_STEPS,
@@ -33,7 +34,6 @@ from shardkv.protocol import (
     AddStep,
     AppendStep,
     Check,
-    Code,
     DeleteStep,
     ExpireStep,
     GetStep,
@@ -44,6 +44,7 @@ from shardkv.protocol import (
     Transact,
 )
 from shardkv.raftlog.net.access import Role
+from shardkv.replies import KeyRead, Row, StepResult, TxnOutcome, as_number, as_outcome, as_read, reads_of, statuses_of
 from shardkv.store.records import prefix_stop
 
 # --- errors ----------------------------------------------------------------------------------------------------------
@@ -93,12 +94,16 @@ ANY = 1 << 20
 """As the greatest number of arguments: only the length of the command is limited."""
 
 
+Results = Sequence[StepResult]
+"""The results of some steps, in order."""
+
+
 class Action(NamedTuple):
     """What a command does. `answer` makes the reply from the results of the steps. If `read` is GET or TTL, all steps are
     `GetStep`s, and need only what this call returns. `needs_ttl`: the reply says when a key expires."""
 
     steps: tuple[Step, ...]
-    answer: Callable[[list[Any]], Any]
+    answer: Callable[[Results], Any]
     read: Method | None = None
     needs_ttl: bool = False
 
@@ -168,17 +173,22 @@ def _pairs(name: bytes, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
     return list(zip(words[::2], words[1::2], strict=True))
 
 
-def _value(found: Sequence[Any]) -> bytes | None:
+def _value(found: Results) -> bytes | None:
     """The value that the first step has read."""
-    row = found[0]
-    return None if row is None else row[0]
+    row = as_read(found[0])
+    return None if row is None else row.value
 
 
-def _first(found: Sequence[Any]) -> int:
-    return int(found[0])
+def _first(found: Results) -> int:
+    return as_number(found[0])
 
 
-def _ok(_: Sequence[Any]) -> str:
+def _held(found: Results) -> int:
+    """Whether the checks of the first step held, as a number."""
+    return int(as_outcome(found[0]).held)
+
+
+def _ok(_: Results) -> str:
     return "OK"
 
 
@@ -200,7 +210,7 @@ def _strlen(key: bytes) -> Action:
 def _getrange(key: bytes, first: bytes, last: bytes) -> Action:
     begin, end = integer(first), integer(last)
 
-    def part(found: Sequence[Any]) -> bytes:
+    def part(found: Results) -> bytes:
         value = _value(found) or b""
         if end < begin < 0:
             return b""
@@ -214,13 +224,13 @@ def _exists(*keys: bytes) -> Action:
     return Action(tuple(map(GetStep, keys)), lambda found: sum(row is not None for row in found), Method.TTL)
 
 
-def _about(key: bytes, answer: Callable[[Any], Any]) -> Action:
-    return Action((GetStep(key),), lambda found: answer(found[0]), Method.TTL)
+def _about(key: bytes, answer: Callable[[KeyRead | None], Any]) -> Action:
+    return Action((GetStep(key),), lambda found: answer(as_read(found[0])), Method.TTL)
 
 
 def _left(key: bytes, shown: Callable[[int], int]) -> Action:
     """How long a key lives: -1 if it does not expire, -2 if it is missing."""
-    action = _about(key, lambda row: -2 if row is None else -1 if row[2] is None else shown(max(row[2], 0)))
+    action = _about(key, lambda row: -2 if row is None else -1 if row.ttl_ms is None else shown(max(row.ttl_ms, 0)))
     return action._replace(needs_ttl=True)
 
 
@@ -286,7 +296,7 @@ def _set(wall_ms: Callable[[], int], key: bytes, value: bytes, *options: bytes) 
         return Action((GetStep(key), step), _value)
     if condition is None:
         return Action((step,), _ok)
-    return Action((step,), lambda found: "OK" if len(found[0]) > 1 else None)
+    return Action((step,), lambda found: "OK" if as_outcome(found[0]).results else None)
 
 
 def _getex(wall_ms: Callable[[], int], key: bytes, *options: bytes) -> Action:
@@ -307,7 +317,7 @@ def _sets(pairs: Sequence[tuple[bytes, bytes]]) -> tuple[Step, ...]:
 def _if_missing(pairs: Sequence[tuple[bytes, bytes]]) -> Action:
     """Set all keys, if none of them exists."""
     checks = tuple(Check(key, version=0) for key, _ in pairs)
-    return Action((Transact(checks, _sets(pairs)),), lambda found: int(found[0][0]))
+    return Action((Transact(checks, _sets(pairs)),), _held)
 
 
 def _decrby(key: bytes, amount: bytes) -> Action:
@@ -317,7 +327,7 @@ def _decrby(key: bytes, amount: bytes) -> Action:
 
 
 def _delete(*keys: bytes) -> Action:
-    return Action(tuple(map(DeleteStep, keys)), lambda found: sum(version > 0 for version in found))
+    return Action(tuple(map(DeleteStep, keys)), lambda found: sum(as_number(version) > 0 for version in found))
 
 
 def _delex(key: bytes, *options: bytes) -> Action:
@@ -326,7 +336,7 @@ def _delex(key: bytes, *options: bytes) -> Action:
     if len(options) != 2 or options[0].upper() not in _COMPARISONS:
         raise RedisError(SYNTAX)
     step = _CONDITIONS[options[0].upper()](key, options[1]).then(DeleteStep(key))
-    return Action((step,), lambda found: int(any(found[0][1:])))
+    return Action((step,), lambda found: int(any(as_outcome(found[0]).results)))
 
 
 def _expire(key: bytes, ttl_ms: int) -> Action:
@@ -338,7 +348,7 @@ def _expire(key: bytes, ttl_ms: int) -> Action:
 def _persist(key: bytes) -> Action:
     """The reply is whether the key was to expire."""
     steps = (GetStep(key), ExpireStep(key, None))
-    return Action(steps, lambda found: int(found[0] is not None and found[0][2] is not None))
+    return Action(steps, lambda found: int((row := as_read(found[0])) is not None and row.ttl_ms is not None))
 
 
 # --- the scripts of known locks --------------------------------------------------------------------------------------
@@ -346,13 +356,13 @@ def _persist(key: bytes) -> Action:
 
 def _release(key: bytes, token: bytes) -> Action:
     """Give a lock back, if it is still the caller's."""
-    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), lambda found: int(found[0][0]))
+    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), _held)
 
 
 def _renew(key: bytes, token: bytes, ttl: bytes) -> Action:
     """Begin the time of a lock again, if it is still the caller's."""
     steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := integer(ttl)) > 0 else ()
-    return Action((Transact((Check(key, value=token),), steps),), lambda found: int(found[0][0]))
+    return Action((Transact((Check(key, value=token),), steps),), _held)
 
 
 def _replace(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
@@ -408,18 +418,25 @@ def size_of(words: Sequence[bytes]) -> int:
     return sum(map(len, words)) + WORD_BYTES * len(words)
 
 
-def joined(steps: Sequence[Step]) -> tuple[Put | Transact, Callable[[Any], list[Any]]]:
-    """One command for some steps, and how to get their results from its reply."""
+def joined(steps: Sequence[Step]) -> Put | Transact:
+    """One command for some steps."""
     if len(steps) == 1:
         step = steps[0]
         if isinstance(step, Transact):
-            return step, lambda result: [result]
+            return step
         if isinstance(step, SetStep) and step.ttl_ms is None:
-            return Put(step.key, step.value), lambda result: [result]
-    return Transact((), tuple(steps)), lambda result: result[1:]
+            return Put(step.key, step.value)
+    return Transact((), tuple(steps))
 
 
-def answers(actions: Sequence[Action], results: Sequence[Any]) -> list[Any]:
+def split(steps: Sequence[Step], result: int | TxnOutcome) -> Results:
+    """The results of some steps, from that of their `joined` command."""
+    if isinstance(result, int) or (len(steps) == 1 and isinstance(steps[0], Transact)):
+        return [result]
+    return result.results
+
+
+def answers(actions: Sequence[Action], results: Results) -> list[Any]:
     """The replies, from the results of all steps in order."""
     left = iter(results)
     return [action.answer([next(left) for _ in action.steps]) for action in actions]
@@ -429,21 +446,16 @@ class ReplyTooLarge(RedisError):
     """The values of some reads have more than `REPLY_BYTES`."""
 
 
-def rows_in(replies: list[list[Any]]) -> list[Any]:
-    """The results of `GetStep`s from the reply to GET_MANY, up to the first key that was not read."""
-    read = takewhile(lambda reply: reply[0] in (Code.OK, Code.NO_KEY), replies)
-    return [[*reply[1:], None] if reply[0] == Code.OK else None for reply in read]
-
-
-async def _get_some(client: Client, keys: Sequence[bytes]) -> list[Any]:
+async def _get_some(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
     """The results of `GetStep`s for the first keys, at least one. They are read at one moment, in one group, and have at
     most 1 MiB. (`Client.get_many` has no such limit.) Raises `KvError`."""
     if len(keys) > 1:
         reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
-        if rows := rows_in(result_of(reply, uncertain=False)):
+        if rows := read_result(reply, reads_of):
             return rows
     reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
-    return [None if reply.code is Code.NO_KEY else [result_of(reply, uncertain=False), reply.fields[1], None]]
+    row = get_result(reply)
+    return [None if row is None else KeyRead(*row)]
 
 
 class Job:
@@ -456,7 +468,7 @@ class Job:
         self._actions = actions
         self._gone = gone
         self._steps = [(number, step) for number, action in enumerate(actions) for step in action.steps]
-        self._results: list[Any] = [None] * len(self._steps)
+        self._results: list[StepResult] = [None] * len(self._steps)
         self._errors: dict[int, KvError] = {}
         """By the numbers of the actions."""
         self._size = 0
@@ -522,14 +534,14 @@ class Job:
                 return
             for number, row in zip(numbers, rows, strict=False):
                 self._results[number] = row
-                self._size += len(row[0]) if row else 0
+                self._size += len(row.value) if row else 0
             numbers = numbers[len(rows) :]
 
     async def _find_ttl(self, number: int) -> None:
         owner, step = self._steps[number]
         try:
             left_s = await self._client.ttl(step.key)
-            self._results[number] = [b"", 0, None if left_s is None else round(1000 * left_s)]
+            self._results[number] = KeyRead(b"", 0, None if left_s is None else round(1000 * left_s))
         except NoKey:
             pass
         except KvError as error:
@@ -562,9 +574,10 @@ class Job:
 
     async def _transact(self, numbers: Sequence[int]) -> None:
         owners = dict.fromkeys(self._steps[number][0] for number in numbers)
-        command, results = joined([self._steps[number][1] for number in numbers])
+        steps, client = [self._steps[number][1] for number in numbers], self._client
+        command = joined(steps)
         try:
-            found = results(await self._client._write(command))
+            done = await client._write(command) if isinstance(command, Put) else await client._transact(command)
         except (NotANumber, SeveralShards, Refused) as error:  # one of them is impossible, so none was done
             half = len(numbers) // 2
             if len(owners) > 1:
@@ -579,7 +592,7 @@ class Job:
         except KvError as error:
             self._fail(owners, error)
         else:
-            for number, result in zip(numbers, found, strict=True):
+            for number, result in zip(numbers, split(steps, done), strict=True):
                 self._results[number] = result
 
 
@@ -674,8 +687,8 @@ class KeyCalls:
         for shard in shards:
             if shard not in keys and router.owner(shard):
                 await client._page(shard, b"", b"", 1)  # finds the group, and its leader, which knows the newest state
-                status = await client._read(Method.STATUS, [], shard)
-                keys.update((row[0], row[4]) for row in status.fields[0] if row[1] == "serving")
+                statuses = read_result(await client._read(Method.STATUS, [], shard), statuses_of)
+                keys.update((one.shard, one.rows) for one in statuses if one.state == State.SERVING.name.lower())
         return sum(keys.values())
 
     async def flush(self, client: Client, how: bytes = b"SYNC") -> str:
@@ -691,7 +704,7 @@ class KeyCalls:
     async def _flush(self, client: Client) -> None:
         async def delete(keys: tuple[bytes, ...]) -> None:
             try:
-                await client._write(Transact((), tuple(map(DeleteStep, keys))))
+                await client._transact(Transact((), tuple(map(DeleteStep, keys))))
             except Refused:
                 if not (half := len(keys) // 2):
                     raise
@@ -712,15 +725,15 @@ class KeyCalls:
 
     async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
         """The script that adds to the time of a lock, if it is still the caller's and has one."""
-        _, found = await client._write(Transact((), (GetStep(key),)))
-        if found is None or found[0] != token or found[2] is None:
+        row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
+        if row is None or row.value != token or row.ttl_ms is None:
             return 0
-        ttl_ms = integer(ttl) + (0 if replace == b"1" else found[2])
+        ttl_ms = integer(ttl) + (0 if replace == b"1" else row.ttl_ms)
         if ttl_ms <= 0:
             return 1
         step = ExpireStep(key, min(ttl_ms, MAX_TTL_MS))
-        held, *_ = await client._write(Transact((Check(key, version=found[1]),), (step,)))
-        return int(held)
+        done = await client._transact(Transact((Check(key, version=row.version),), (step,)))
+        return int(done.held)
 
 
 async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
@@ -728,13 +741,13 @@ async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
     versions: dict[bytes, int] = {}
     left = sorted(map(key_bytes, keys), key=client._router.owner)
     while left:
-        found = [row[1] if row else 0 for row in await _get_some(client, left[:KEYS_TOGETHER])]
+        found = [row.version if row else 0 for row in await _get_some(client, left[:KEYS_TOGETHER])]
         versions.update(zip(left, found, strict=False))
         del left[: len(found)]
     return versions
 
 
-async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[Any]:
+async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
     """The results of `GetStep`s in one shard at one moment, without a write, and without the times until they expire."""
     shards = await client._shards()
     if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
@@ -742,7 +755,7 @@ async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[Any]:
     distinct = list(dict.fromkeys(keys))
     for _ in range(2):  # the first attempt may only find out where the shard is now
         found = dict(zip(distinct, await _get_some(client, distinct), strict=False))
-        if len(found) == len(distinct) and sum(len(found[key][0]) for key in keys if found[key]) <= REPLY_BYTES:
+        if len(found) == len(distinct) and sum(len(row.value) for key in keys if (row := found[key])) <= REPLY_BYTES:
             return [found[key] for key in keys]
     raise RedisError(
         "ERR the keys cannot be read at one moment: their values have more than 1 MiB, or their shard moves"

@@ -10,17 +10,14 @@ import select
 from collections import Counter
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
 from shardkv.client.api import Client
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles
 from shardkv.redis.commands import Action, RedisError, size_of
 from shardkv.redis.protocol import CommandReader, encode
-
-if TYPE_CHECKING:
-    from shardkv.redis.server import RedisServer
 
 READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
 TOGETHER, TOGETHER_BYTES = 64, 256 << 10
@@ -100,6 +97,31 @@ class Unread(Kept):
             connection.stalled = True
 
 
+class Port(Protocol):
+    """What a connection uses of its `RedisServer`."""
+
+    epoll: select.epoll
+    troubles: Troubles
+    arriving: Kept
+    unread: Unread
+
+    def begin(self, connection: Connection, words: list[bytes]) -> None:
+        """Do a command, or begin it: then the connection is busy."""
+        ...
+
+    def ask(self, connection: Connection, actions: Sequence[Action]) -> None:
+        """Begin some actions of the same kind."""
+        ...
+
+    def continue_soon(self, connection: Connection) -> None:
+        """Let the connection `go_on`, but not now."""
+        ...
+
+    def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
+        """Let the connection `take_place` for a long command."""
+        ...
+
+
 class Connection:
     """One client. Its commands are done in order.
 
@@ -107,7 +129,7 @@ class Connection:
     go on reading, because many clients send a whole pipeline before they read.
     """
 
-    def __init__(self, server: RedisServer, fd: int, number: int) -> None:
+    def __init__(self, server: Port, fd: int, number: int) -> None:
         self.server = server
         self.fd = fd
         self.number = number

@@ -33,8 +33,7 @@ import trio
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
 from shardkv.errors import KvError, Maybe
-from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Step, Transact, encode_command
-from shardkv.raftlog.codec import loads
+from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Put, Step, Transact, encode_command
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import RequestSink
@@ -55,19 +54,32 @@ from shardkv.redis.commands import (
     KeyCalls,
     RedisError,
     ReplyTooLarge,
+    Results,
     answers,
     error_of,
     integer,
     joined,
     key_commands,
     read_at_once,
-    rows_in,
     script_of,
     size_of,
+    split,
     watched,
 )
 from shardkv.redis.connection import READABLE, TOGETHER, TOGETHER_BYTES, WRITABLE, Connection, Kept, Unread
 from shardkv.redis.protocol import ABORTED, COMMAND_BYTES, TOO_LONG, encode
+from shardkv.replies import (
+    OK_FIELDS,
+    KeyRead,
+    Reply,
+    decode_reply,
+    number_of,
+    outcome_of,
+    reads_of,
+    reason_of,
+    ttl_ms_of,
+    versioned_of,
+)
 
 DEADLINE_S = 4.0
 """How long a command may take. Clients give up after about five seconds, and then send it again."""
@@ -128,17 +140,22 @@ def clients_of(rpc: TcpRpcClient, controllers: Sequence[str], rng: Random, user:
     return first, *(Client(first._router, deadline_s=DEADLINE_S) for _ in range(CLIENTS - 1))
 
 
-_ROWS: dict[Method, Callable[..., list[Any]]] = {
-    Method.GET: lambda value, version: [[value, version, None]],
-    Method.TTL: lambda left_ms: [[b"", 0, left_ms]],
+Decoder = Callable[[Reply], Results | None]
+"""Makes the results of some steps from the OK reply of the node. None if it has left some keys out."""
+
+_ONE_READ: dict[Method, Decoder] = {
+    Method.GET: lambda reply: [KeyRead(*versioned_of(reply))],
+    Method.TTL: lambda reply: [KeyRead(b"", 0, ttl_ms_of(reply))],
 }
-"""The result of a `GetStep` from the reply of the node."""
 
 
-def _rows(replies: list[list[Any]]) -> list[Any] | None:
-    """The same for GET_MANY. None if some keys were left out."""
-    rows = rows_in(replies)
-    return rows if len(rows) == len(replies) else None
+def _all_reads(count: int, reply: Reply) -> Results | None:
+    reads = reads_of(reply)
+    return reads if len(reads) == count else None
+
+
+def _written(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Results:
+    return [number_of(reply)] if isinstance(command, Put) else split(steps, outcome_of(command, reply))
 
 
 class _Share:
@@ -415,15 +432,15 @@ class RedisServer:
         request = self._request(connection.client._router, steps, actions[0].read)
         if request is None:
             return False
-        method, args, results = request
+        method, args, decode = request
 
         def answered(body: Any) -> None:
-            code, *fields = loads(body) if type(body) is bytes else body
-            found = results(*fields) if code == Code.OK else [None] if code == Code.NO_KEY else None
+            reply = decode_reply(body, OK_FIELDS.get(method, 1))
+            found = decode(reply) if reply.code is Code.OK else [None] if reply.code is Code.NO_KEY else None
             if found is not None:
                 self._answer(connection, actions, answers(actions, found))
-            elif code == Code.MAYBE:
-                connection.finish([error_of(Maybe(fields[0]))] * len(actions))
+            elif reply.code is Code.MAYBE:
+                connection.finish([error_of(Maybe(reason_of(reply)))] * len(actions))
             elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
                 self._nursery.start_soon(self._ask_client, connection, actions)
             else:
@@ -434,7 +451,7 @@ class RedisServer:
 
     def _request(
         self, router: Router, steps: Sequence[Step], read: Method | None
-    ) -> tuple[Method, list[Any], Callable[..., list[Any] | None]] | None:
+    ) -> tuple[Method, list[Any], Decoder] | None:
         """The request to this peer's own node for some steps, and how to get their results from its reply. None if the
         group does not serve all keys, or if it takes several requests."""
         first = steps[0].key
@@ -445,11 +462,13 @@ class RedisServer:
         if read is None:
             if len(steps) > 1 and len({router.shard_of(step.key) for step in steps}) > 1:
                 return None
-            command, results = joined(steps)
-            return Method.WRITE, [0, 0, 0, 0, encode_command(command)], results
+            command = joined(steps)
+            return Method.WRITE, [0, 0, 0, 0, encode_command(command)], partial(_written, steps, command)
         if len(steps) == 1:
-            return read, [first], _ROWS[read]
-        return (Method.GET_MANY, [[step.key for step in steps]], _rows) if read is Method.GET else None
+            return read, [first], _ONE_READ[read]
+        if read is not Method.GET:
+            return None
+        return Method.GET_MANY, [[step.key for step in steps]], partial(_all_reads, len(steps))
 
     def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
         """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
@@ -648,14 +667,14 @@ _WITHIN_MULTI = (b"EXEC", b"DISCARD", b"EVAL", b"EVALSHA", b"QUIT")
 
 
 async def _execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
-    holds, *results = await client._write(command)
-    return answers(queued, results) if holds else ABORTED
+    done = await client._transact(command)
+    return answers(queued, done.results) if done.held else ABORTED
 
 
 async def _execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
     """The first keys are watched, and must have these versions. The others are those of the steps."""
     rows = await read_at_once(client, keys)
-    holds = [row[1] if row else 0 for row in rows[: len(versions)]] == versions
+    holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
     return answers(queued, rows[len(versions) :]) if holds else ABORTED
 
 

@@ -14,8 +14,8 @@ from shardkv.client.api import Client
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.ctrler.moves import Mover, ShardGroup
 from shardkv.errors import KvError, Refused
-from shardkv.protocol import Reply
 from shardkv.raftlog.net.access import Role, Token
+from shardkv.replies import Reply
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 

@@ -43,7 +43,6 @@ from shardkv.protocol import (
     Transact,
     decode_command,
     decode_entries,
-    decode_reply,
     encode_command,
     encode_entries,
     summary_without_source,
@@ -58,8 +57,9 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
 from shardkv.raftlog.types import Entry, EntryKind, LogId
-from shardkv.redis.commands import SCRIPTS, RedisError, answers, glob, joined, key_commands
+from shardkv.redis.commands import SCRIPTS, RedisError, answers, glob, joined, key_commands, split
 from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
+from shardkv.replies import decode_reply, number_of, outcome_of
 from shardkv.store.data_file import check_pages, verify_pages
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
@@ -222,9 +222,12 @@ def _redis_reply(machine: GroupMachine, txn: WriteTxn, name: bytes, words: list[
         return list(filter(glob(name)[1], words))
     entry.check(name, words)
     action = entry.do(*words)
-    command, results = joined(action.steps)
-    code, *fields = loads(machine.apply(txn, encode_command(command), AT, None))
-    return answers([action], results(*fields)) if code == Code.OK else None
+    command = joined(action.steps)
+    reply = decode_reply(machine.apply(txn, encode_command(command), AT, None), 1)
+    if reply.code is not Code.OK:
+        return None
+    result = number_of(reply) if isinstance(command, Put) else outcome_of(command, reply)
+    return answers([action], split(action.steps, result))
 
 
 def _settings(data: bytes) -> None:

@@ -142,8 +142,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.client.session",
-                "        return result_of(reply, uncertain=self.uncertain and self.session is None)",
-                "        return result_of(reply, uncertain=False)",
+                "        return result_of(reply, decode, uncertain=self.uncertain and self.session is None)",
+                "        return result_of(reply, decode, uncertain=False)",
             ),
         ),
     ),
@@ -151,9 +151,9 @@ MACHINES = (
         "a-failed-page-is-skipped",
         "a scan that goes on after an error leaves out the shard whose page it could not get",
         (
-            Edit("shardkv.client.api", "            del wanted[shard]\n", ""),
+            Edit("shardkv.client.scan", "            del wanted[shard]\n", ""),
             Edit(
-                "shardkv.client.api", "after: bytes | None = wanted[shard]", "after: bytes | None = wanted.pop(shard)"
+                "shardkv.client.scan", "after: bytes | None = wanted[shard]", "after: bytes | None = wanted.pop(shard)"
             ),
         ),
     ),

@@ -23,29 +23,24 @@ from shardkv.protocol import (
     Expire,
     Freeze,
     GetStep,
-    Hint,
     Install,
     InstallChunk,
     Keep,
     Put,
-    Reply,
     SetStep,
     TooLarge,
     Transact,
     bad_request,
     decode_command,
     decode_entries,
-    decode_reply,
     encode_command,
     encode_entries,
     error,
-    hint_of,
-    ok_fields,
-    rows_of,
 )
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import MAX_ENTRY_BYTES
+from shardkv.replies import Hint, Reply, decode_reply, hint_of, ok_fields
 
 GOLDEN: list[tuple[Command, str]] = [
     (Put(b"k", b"v", 0), "8401416b417600"),
@@ -172,6 +167,7 @@ def test_a_reply_is_read_with_and_without_a_tick_as_array_and_as_bytes() -> None
     assert decode_reply([2, 5], 1) == Reply(Code.VERSION, (5,))
     assert decode_reply([2, 5, 17], 1) == Reply(Code.VERSION, (5,), 17)
     assert decode_reply([6, 9], 1).tick == 9
+    assert decode_reply([Code.NO_KEY], 1) == Reply(Code.NO_KEY, ())
     assert decode_reply([9, "words"], 0).why == "REFUSED: words"
 
 
@@ -187,16 +183,12 @@ def test_every_error_has_its_number_of_fields() -> None:
         error(Code.VERSION)
 
 
-def test_hints_and_rows_are_checked() -> None:
+def test_hints_are_checked() -> None:
     assert hint_of(Reply(Code.WRONG_GROUP, (4, 2, ["a:1"]))) == Hint(4, 2, ("a:1",))
     assert hint_of(Reply(Code.WRONG_GROUP, (0, None, None))) == Hint(0, None, None)
-    assert list(rows_of([[b"k", b"v", 1], [b"gone", None, 0]])) == [(b"k", b"v", 1), (b"gone", None, 0)]
     for fields in [(-1, None, None), (1, "2", None), (1, 2, "ab")]:
         with pytest.raises(CodecError):
             hint_of(Reply(Code.WRONG_GROUP, fields))
-    for row in ([b"k", b"v", 0], [b"k", b"v"], ["k", b"v", 1]):
-        with pytest.raises(CodecError):
-            list(rows_of([row]))
 
 
 def test_ok_fields_of_commands() -> None:

@@ -26,16 +26,7 @@ from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import ShardRecord, scope_of
 from shardkv.peer.first_format import is_old_peer
-from shardkv.protocol import (
-    Command,
-    Expire,
-    InstallChunk,
-    KeyCommand,
-    Transact,
-    decode_command,
-    decode_entries,
-    ok_fields,
-)
+from shardkv.protocol import Command, Expire, InstallChunk, KeyCommand, Transact, decode_command, decode_entries
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Operation, SessionRefusal, decode_operations
@@ -52,6 +43,7 @@ from shardkv.raftlog.storage import (
     state_tables,
 )
 from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.replies import ok_fields
 from shardkv.store.engine import FormatMismatch, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import prefix_stop

@@ -19,7 +19,7 @@ from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.reasons import worded
 from shardkv.machine.shards import ShardRecord, State, scope_of
-from shardkv.protocol import MAX_KEY_BYTES, decode_reply
+from shardkv.protocol import MAX_KEY_BYTES
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
 from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, Sessions, counters, decode_session
@@ -35,6 +35,7 @@ from shardkv.raftlog.storage import (
     read_time,
 )
 from shardkv.raftlog.types import FIRST_LEVEL, Entry, EntryKind, LogId
+from shardkv.replies import decode_reply
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64

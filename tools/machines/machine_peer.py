@@ -12,13 +12,14 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from shardkv.machine.kv_machine import ShardStatus, VersionedMachine
+from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Code, error
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, StateMachine
+from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.serve import main as serve_main

@@ -65,8 +65,8 @@ def test_a_check_inside_of_a_transaction_is_compared_only_if_no_step_can_have_ch
         await kv.put("key", ONE)
         inner = Transact((Check(b"key", value=ONE),), (SetStep(b"key", TWO),))
         with pytest.raises(shardkv.Refused):
-            await kv._write(Transact((), (SetStep(b"key", b"other"), inner)))
-        assert await kv._write(Transact((), (GetStep(b"key"), inner))) == [True, [ONE, 1, None], [True, 2]]
+            await kv.txn(SetStep(b"key", b"other"), inner)
+        assert await kv.txn(GetStep(b"key"), inner) == (True, [(ONE, 1), [True, 2]])
 
     simulate(main)
 

@@ -10,11 +10,12 @@ import trio
 import shardkv
 from shardkv import txn
 from shardkv.client.api import Client
-from shardkv.client.watch import Change, Watch
+from shardkv.client.watch import Watch
 from shardkv.errors import Refused
 from shardkv.machine import watches
 from shardkv.peer import server
 from shardkv.protocol import Code, Method
+from shardkv.replies import Change
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 

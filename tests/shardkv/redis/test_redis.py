@@ -46,6 +46,7 @@ from shardkv.redis.commands import (
 from shardkv.redis.connection import STRANGER_COMMANDS, Connection, Kept
 from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
 from shardkv.redis.server import NAME_BYTES
+from shardkv.replies import TxnOutcome
 from shardkv.tools.cluster.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 
@@ -265,11 +266,11 @@ class OneShard:
     async def _shards(self) -> int:
         return 1
 
-    async def _write(self, command: Transact) -> list[Any]:
+    async def _transact(self, command: Transact) -> TxnOutcome:
         if len(self.written) == self._lasts:
             raise Unavailable("no leader")
         self.written.append(command)
-        return [True, *(1 if isinstance(step, DeleteStep) else None for step in command.steps)]
+        return TxnOutcome(True, [1 if isinstance(step, DeleteStep) else None for step in command.steps])
 
 
 def test_a_transaction_ends_between_two_commands() -> None:

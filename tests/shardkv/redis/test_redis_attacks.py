@@ -20,7 +20,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from shardkv.client.api import Row
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.tcp_server import ServerLimits
@@ -30,6 +29,7 @@ from shardkv.redis.commands import KeyCalls, RedisError
 from shardkv.redis.connection import READABLE, Connection, Kept, Unread
 from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
 from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _Share
+from shardkv.replies import Row
 from shardkv.tools.cluster.settings import new_token
 from tests.shardkv.redis.test_redis import LEADER, OTHER, asked, connected, logged_in, said
 from tests.shardkv.served import LIMIT_S, Cluster
