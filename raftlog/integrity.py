@@ -106,12 +106,17 @@ class _Node(Protocol):
     def store_time(self, slack: Slack) -> None: ...
 
 
+def fork_error(forked: str, why: str) -> StoreError:
+    """What a peer that has seen a fork ends with, where another would start again by itself because of `why`."""
+    return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory before it starts again")
+
+
 def _end(node: _Node, damage: CorruptRecord) -> None:
     """End a peer whose state is wrong. After a `CorruptRecord` it starts again by itself, with an empty state. A peer that
     has seen a fork must not: it would forget what it has committed, and may be the last one with some acknowledged
     writes."""
     if forked := node.core.state.forked:
-        node.fatal(StoreError(f"writes may be lost: {forked}, and {damage}. Copy its directory before it starts again"))
+        node.fatal(fork_error(forked, str(damage)))
     else:
         node.fatal(damage)
 

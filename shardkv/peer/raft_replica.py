@@ -1,7 +1,7 @@
 """The replica of a peer of a Raft group: log/, state/, the Raft node, and its connections to the other peers.
 
 state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replicas` starts the next one in
-the same process with an empty state/.
+the same process with an empty state/. A peer that has seen a fork never starts again by itself: it would forget the fork.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.integrity import Scrub
+from shardkv.raftlog.integrity import Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.base import Request, RequestSink
@@ -197,9 +197,13 @@ class RaftReplica(Replica):
         self.scope.cancel()
         return True
 
+    def forked(self) -> str:
+        """See `Replica`."""
+        return self.node.core.state.forked
+
     def ask_to_shrink(self) -> None:
         """See `Replica`."""
-        if trio.current_time() >= self._shrink_from:
+        if trio.current_time() >= self._shrink_from and not self.forked():
             self.trouble("restarts to give the space of deleted data back to the disk")
             self.shrink.set()
 
@@ -352,11 +356,13 @@ SHRINK_AGAIN_S = 60.0
 async def run_replicas(make: Callable[..., Replica], run: Callable[[Replica], Awaitable[None]]) -> None:
     """Run one replica after another in this process, as long as each ends for a reason that the next one repairs: state/
     is damaged, or a file must be shrunk. `make` takes the keywords of `RaftReplica`. Raises `StoreError` if state/ is
-    damaged again and again."""
+    damaged again and again, or if the replica has seen a fork."""
     begun = [trio.current_time()]
     replica = make()
     await run(replica)
     while replica.damage or replica.shrink.is_set():
+        if forked := replica.forked():  # it may have seen the fork while it stopped for a shrink
+            raise fork_error(forked, replica.damage or "it has stopped to shrink its files")
         if replica.damage:
             begun = [*begun[-DAMAGED_MAX:], trio.current_time()]
             if len(begun) > DAMAGED_MAX and begun[-1] - begun[0] < DAMAGED_S:

@@ -107,6 +107,10 @@ class Replica(ABC):
         """state/ is damaged: end this replica, so that the next one builds it again. False if that cannot be done."""
         return False
 
+    def forked(self) -> str:
+        """How the group has contradicted its own history, if this replica has seen that; otherwise ""."""
+        return ""
+
     def ask_to_shrink(self) -> None:  # noqa: B027
         """Shrinking the files would free enough space."""
 

@@ -1,12 +1,21 @@
-"""A peer whose state is damaged, or to be shrunk, starts over in the same process; not for ever."""
+"""A peer whose state is damaged, or to be shrunk, starts over in the same process; not for ever, and not after a fork."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
-from shardkv.peer.raft_replica import DAMAGED_MAX, run_replicas
-from shardkv.store.engine import StoreError
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.disk import SET_ASIDE
+from shardkv.peer.host import host
+from shardkv.peer.raft_replica import DAMAGED_MAX, RaftReplica, create_peer, run_replicas
+from shardkv.peer.status import WRITES_LOST
+from shardkv.store.engine import CorruptRecord, StoreError
+from tests.shardkv.peer.test_turns import leads, spec_of
 
 
 class Replica:
@@ -17,6 +26,9 @@ class Replica:
         self.starts = starts
         self.damage = ""
         self.shrink = trio.Event()
+
+    def forked(self) -> str:
+        return ""
 
     async def run(self) -> None:
         self.damage = f"damage {len(self.starts)}" if len(self.starts) <= self.times else ""
@@ -59,3 +71,57 @@ async def test_after_one_that_ends_for_a_shrinking_another_goes_on_and_does_not_
 
     await run_replicas(make, run)  # type: ignore[arg-type]
     assert [at > trio.current_time() for at in not_before] == [False, True]
+
+
+# --- after a fork ----------------------------------------------------------------------------------------------------
+
+DAMAGE = CorruptRecord("meta", b"applied", "wrong checksum")
+
+
+async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
+    """Run a real peer. When it leads, `happens` is called with its first replica, and then the peer is stopped."""
+    spec, stop, replicas = spec_of(folder), trio.Event(), []
+    create_peer(spec, KvMachine())
+
+    def make(**after: Any) -> RaftReplica:
+        replicas.append(RaftReplica(spec, KvMachine(), lambda event: None, **after))
+        return replicas[-1]
+
+    class Meanwhile:
+        def __init__(self, replica: RaftReplica, server: Any) -> None:
+            self.replica, self.needs = replica, {}
+
+        async def run(self) -> None:
+            if len(replicas) == 1:
+                await leads(self.replica)
+                happens(self.replica)
+            stop.set()
+
+    await run_replicas(make, lambda replica: host(replica, stop, Meanwhile))
+    return len(replicas)
+
+
+def fork(replica: RaftReplica) -> None:
+    replica.node.core.state.forked = "two leaders"
+
+
+def raise_damage(replica: RaftReplica) -> None:
+    raise DAMAGE
+
+
+@pytest.mark.parametrize("found", [raise_damage, lambda replica: replica.fatal(DAMAGE)], ids=["raised", "reported"])
+async def test_a_damaged_record_erases_the_state_only_of_a_peer_that_has_seen_no_fork(
+    tmp_path: Path, found: Callable[[RaftReplica], None]
+) -> None:
+    assert await starts_of(tmp_path / "plain", found) == 2
+    assert (tmp_path / "plain" / "peer" / SET_ASIDE).exists()
+    with pytest.raises(StoreError, match=f"^{WRITES_LOST}: two leaders, and .*wrong checksum. Copy its directory"):
+        await starts_of(tmp_path / "forked", lambda replica: (fork(replica), found(replica)))
+    assert not (tmp_path / "forked" / "peer" / SET_ASIDE).exists()
+
+
+async def test_a_peer_that_has_seen_a_fork_does_not_restart_to_shrink_its_files(tmp_path: Path) -> None:
+    assert await starts_of(tmp_path / "plain", RaftReplica.ask_to_shrink) == 2
+    assert await starts_of(tmp_path / "before", lambda replica: (fork(replica), replica.ask_to_shrink())) == 1
+    with pytest.raises(StoreError, match=f"^{WRITES_LOST}: two leaders, and it has stopped to shrink"):
+        await starts_of(tmp_path / "meanwhile", lambda replica: (replica.ask_to_shrink(), fork(replica)))
