@@ -37,10 +37,9 @@ from shardkv.tools.cluster.settings import (
     Manifest,
     read_manifest,
     read_settings,
-    settings_text,
     write_manifest,
+    write_peer_settings,
 )
-from shardkv.tools.cluster.toml_file import write_durably
 
 REPLACE_S = 20.0
 """How long the group may take to agree."""
@@ -139,7 +138,7 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
     if manifest is not None and manifest.local:
         manifest.write_settings(folder, gid, cluster.routes)
     else:
-        write_durably(settings_file(folder, settings.name), settings_text(settings, folder))
+        write_peer_settings(folder, settings, folder)
     (create_peer if gid else create_controller)(settings, recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")
 

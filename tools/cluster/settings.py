@@ -174,6 +174,14 @@ def settings_text(settings: PeerSettings, base: Path) -> str:
     )
 
 
+def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> None:
+    """Write a peer's file into `folder`, durably, unless it is there as it should be. Only its owner may read it: it has
+    the cluster's secret. `base` is the folder in which the file will be used."""
+    path, text = settings_file(folder, settings.name), settings_text(settings, base)
+    if not path.exists() or path.read_bytes() != text.encode():
+        write_durably(path, text, secret=True)
+
+
 def _under(path: Path, base: Path) -> str:
     """Relative to `base` if it is in there."""
     return str(path.relative_to(base) if path.is_relative_to(base) else path)
@@ -291,13 +299,10 @@ class Manifest:
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
             if self.local:
                 settings = replace(settings, level=FIRST_LEVEL)
-            path = settings_file(folder, settings.name)
             with suppress(SettingsError):  # there is no file yet, or it is damaged
-                old = read_settings(path)
+                old = read_settings(settings_file(folder, settings.name))
                 settings = replace(settings, metrics=old.metrics, limits=old.limits)
-            text = settings_text(settings, folder.resolve())
-            if not path.exists() or path.read_bytes() != text.encode():
-                write_durably(path, text, secret=True)
+            write_peer_settings(folder, settings, folder.resolve())
 
 
 def new_cluster_id() -> bytes:

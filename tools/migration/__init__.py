@@ -30,12 +30,12 @@ from itertools import count
 from pathlib import Path
 
 from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
-from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file, settings_file
+from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, Tell
 from shardkv.tools.cluster.processes import is_locked
-from shardkv.tools.cluster.settings import Manifest, settings_text, write_manifest
+from shardkv.tools.cluster.settings import Manifest, write_manifest, write_peer_settings
 from shardkv.tools.cluster.toml_file import write_durably
 from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.migration.new_peers import verify, write_peers
@@ -140,8 +140,7 @@ def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
     write_manifest(new, manifest)
     for gid, group in manifest.groups.items():
         for peer in range(len(group.addresses)):
-            settings = peer_settings(manifest, folder, gid, peer)
-            write_durably(settings_file(new, settings.name), settings_text(settings, folder), secret=True)
+            write_peer_settings(new, peer_settings(manifest, folder, gid, peer), folder)
     write_durably(work / "result", "\n".join([*lines, *_next_steps(folder, manifest)]))
 
 

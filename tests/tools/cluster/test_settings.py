@@ -12,7 +12,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.tools.cluster import settings as module
-from shardkv.tools.cluster.settings import read_settings, settings_text
+from shardkv.tools.cluster.settings import read_settings, settings_text, write_peer_settings
 from shardkv.tools.cluster.toml_file import SettingsError, toml_text
 
 PEERS = {0: ("127.0.0.1", 20101), 1: ("127.0.0.1", 20102)}
@@ -39,6 +39,13 @@ def file(tmp_path: Path, settings: PeerSettings) -> Path:
     path = tmp_path / "server-1-0.toml"
     path.write_text(settings_text(settings, tmp_path.resolve()), encoding="utf-8")
     return path
+
+
+def test_only_its_owner_may_read_a_file_that_was_written_anew(file: Path, settings: PeerSettings) -> None:
+    file.chmod(0o644)
+    replaced = replace(settings, incarnations={0: 13, 1: 12})
+    write_peer_settings(file.parent, replaced, file.parent.resolve())
+    assert file.stat().st_mode & 0o777 == 0o600 and read_settings(file) == replaced
 
 
 def test_what_was_written_is_read(file: Path, settings: PeerSettings) -> None:

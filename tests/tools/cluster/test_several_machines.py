@@ -161,6 +161,7 @@ async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network
             assert f"shardkv peer replace {LOST}" in (folder / "log").read_text().splitlines()[-1]
 
             await replace_peer(LocalCluster(folder), LOST, limit_s=60)
+            assert (folder / f"{LOST}.toml").stat().st_mode & 0o777 == 0o600  # it has the cluster's secret
             there.serve(LOST)
             await there.until(LOST, health="ok", mode="voter")
             write_manifest(tmp_path, there.manifest)  # as `init` leaves it
