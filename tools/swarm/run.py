@@ -58,6 +58,8 @@ CONVERGE_S = 40.0
 COMMITS = 200
 """... plus the time of so many commits. Shards move in small pages, and on slow disks each page takes 0.4 s."""
 DRILL_SHARE = 0.7
+VIRTUAL_MAX_S = 600.0
+"""All phases together may take this long."""
 CPU_MAX_S = 300.0
 """If a seed needs more processor time than this, its virtual time has stopped, and it would never end."""
 
@@ -93,7 +95,10 @@ def play(seed: int, *, invariants: bool = True, story: Callable[[Run], None] | N
     began = process_time()
     try:
         simulate(
-            lambda world: Run(world, outcome, invariants, story).run(), seed=seed, limit_s=600.0, tcp=draw(seed).tcp
+            lambda world: Run(world, outcome, invariants, story).run(),
+            seed=seed,
+            limit_s=VIRTUAL_MAX_S + 1,  # the run's own limit comes first, and says what was missing
+            tcp=draw(seed).tcp,
         )
     except BaseException as group:  # tidy: any exception is the result of the seed
         if isinstance(group, KeyboardInterrupt):
@@ -176,6 +181,7 @@ class Run:
         )
         self.upgrade = Upgrade(self.cluster, self.nemesis)
         self.verdict = Verdict()
+        self._awaited = "the cluster is set up"
         if story is not None:
             story(self)
 
@@ -216,7 +222,7 @@ class Run:
         self.world._disk_conditions = self.shape.disk
         self.world._turns_at_once = self.shape.turns_at_once
         try:
-            with _at_most(CPU_MAX_S):
+            with _at_most(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S):
                 await self._begin()
                 await self._safety()
                 await self._liveness()
@@ -224,6 +230,8 @@ class Run:
                 await self._downtime()
                 await self._outages()
                 self._check_end()
+        except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
+            raise self._missing(f"at {self.world.now():.0f} virtual s") from None
         finally:
             self._account()
 
@@ -248,6 +256,7 @@ class Run:
     async def _safety(self) -> None:
         """The first phase: faults, changes and clients at the same time, for a certain time and number of operations."""
         began = self.world.now()
+        self._awaited = "the first phase is over"
         async with trio.open_nursery() as nursery:
             tasks = [client.run for client in self.clients] + [changer.run for changer in self.changers]
             for task in (*tasks, self.nemesis.run, self._look):
@@ -312,6 +321,7 @@ class Run:
         await self._in_time("what moved away is deleted", lambda: self._deleted(controller))
         if self.shape.returning:
             await self._in_time("a peer that was away has caught up", lambda: self._returned(rng))
+        self._awaited = "the history of the configurations can be read"
         await self._check_configurations(controller)
         for group in self.nemesis.groups():
             for number, peer in sorted(group.peers.items()):
@@ -360,17 +370,30 @@ class Run:
             if peer not in group.peers:
                 group.start(peer)
             alive = group.peers[peer]
-            alive.host.resume()
             alive.log.conditions = alive.state.conditions = self.shape.disk
+            alive.host.resume()  # only now: the peer may begin a commit in this call, which must not hang or fail
             alive.node.no_space = False
 
     async def _in_time(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
         limit_s = CONVERGE_S + (COMMITS + 2 * self._uncommitted()) * self.shape.disk.commit_s[1]
+        self._awaited = what
         with trio.move_on_after(limit_s) as scope:
             await wait()
         if scope.cancelled_caught:
-            died = [f"{g.names[p]}: {e}" for g in self.nemesis.groups() for p, e in g._died]
-            raise NoConvergence(f"{limit_s:.0f} s after the last fault it is not so that {what}; died: {died[:3]}")
+            raise self._missing(f"{limit_s:.0f} s after the last fault")
+
+    def _missing(self, when: str) -> NoConvergence:
+        """Says what the run waits for, which groups have no leader, and which peers have ended by themselves."""
+        parts = [f"{when} it is not so that {self._awaited}"]
+        for group in self.nemesis.groups():
+            if group._followed() is None:
+                states = {group.names[number]: peer.node.core.state for number, peer in sorted(group.peers.items())}
+                up = [
+                    f"{name} is {state.role_name.name.lower()} in term {state.term}" for name, state in states.items()
+                ]
+                parts.append(f"group {group._gid} has no leader, and {len(up)} of {len(group.names)} peers run: {up}")
+        died = [f"{g.names[p]}: {e}" for g in self.nemesis.groups() for p, e in g._died]
+        return NoConvergence("; ".join([*parts, f"died: {died[:3]}"]))
 
     def _uncommitted(self) -> int:
         """The most entries that wait in a group. Some worlds save one at a time, while their clients go on writing."""

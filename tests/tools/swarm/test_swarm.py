@@ -8,13 +8,17 @@ import os
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
 
 import pytest
+import trio
 from click.testing import CliRunner
 
 from shardkv.config import ShardConfig
 from shardkv.raftlog.types import LogId
 from shardkv.tools.cli.main import cli
+from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.campaign import campaign, trace_elsewhere
 from shardkv.tools.swarm.faults import FAULTS, draw_faults
 from shardkv.tools.swarm.ledger import Ledger, LedgerBroken
@@ -216,3 +220,41 @@ def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
     its own log; before a drill, the change of a dead controller arrives, and removes the drill's target."""
     outcome = play(seed)
     assert outcome.verdict == "passed", outcome.text
+
+
+SLOW_DISKS = 140043
+"""A world with groups of three, whose commits are as slow as elections."""
+
+
+def test_the_disk_of_a_paused_peer_is_repaired_before_the_peer_goes_on() -> None:
+    async def body(world: SimWorld) -> None:
+        run = Run(world, Outcome(world.seed), invariants=True)
+        await run._begin()
+        await trio.sleep(1.0)
+        group = run.cluster.group(1)
+        for peer in group.peers.values():
+            peer.host.pause()
+            peer.log.conditions = replace(peer.log.conditions, stall=1.0, stall_s=(6.0, 9.0))
+            peer.host.hold(partial(peer.log.submit, lambda txn: None, lambda _: None))  # as when it stores the time
+        run._keep_a_quorum(group, world.rng("quorum"))
+        assert [peer.log.stuck() for peer in group.peers.values()] == [False, False]
+
+    simulate(body, seed=SLOW_DISKS)
+
+
+def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def lose_a_majority(run: Run) -> None:
+        for peer in (1, 2):
+            run.cluster.group(1).crash(peer)
+
+    monkeypatch.setattr(Run, "_safety", lose_a_majority)
+    monkeypatch.setattr(Run, "_keep_a_quorum", lambda run, group, rng: None)
+    monkeypatch.setattr("shardkv.tools.swarm.run.CONVERGE_S", 3.0)
+    outcome = play(SLOW_DISKS)
+    assert (outcome.verdict, outcome.check) == ("no convergence", "NoConvergence")
+    assert "not so that every group has a leader; group 1 has no leader, and 1 of 3 peers run" in outcome.text
+
+
+def test_a_run_whose_virtual_time_is_over_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardkv.tools.swarm.run.VIRTUAL_MAX_S", 2.0)
+    assert play(QUICK[0]).text.startswith("NoConvergence: at 2 virtual s it is not so that the first phase is over")
