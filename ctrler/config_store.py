@@ -38,12 +38,12 @@ from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import Method, Put, checked_int, checked_num, checked_shard, encode_command
+from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
     NotTaken,
-    Operation,
     OperationOutcome,
     ReplicatedStateMachine,
     Unknown,
@@ -293,7 +293,7 @@ class LocalStore:
 
     async def put(self, key: str, value: bytes, version: int) -> int:
         """See `ConfigStore`. It needs no session: the operation is proposed only once."""
-        operation = Operation(0, 0, 0, 0, encode_command(Put(key.encode(), value, version)))
+        operation = own(encode_command(Put(key.encode(), value, version)))
         answer = _Answer()
         self._group.submit(operation, answer.set)
         found: OperationOutcome = await answer.wait()

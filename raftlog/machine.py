@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
-from shardkv.raftlog.types import LEVEL, LogId, PeerId
+from shardkv.raftlog.types import LogId, PeerId
 from shardkv.store.engine import ReadTxn, WriteTxn
 
 if TYPE_CHECKING:
@@ -30,21 +30,30 @@ else:
 T = TypeVar("T")
 
 _NUMBERS = 1 << 64
+_TOKEN_BYTES_MAX = 8
 
 
-class Operation(NamedTuple):
-    """A command with the numbers that make it take effect only once. If the client sends it again, these numbers are
-    the same. `client` 0 means that there is no session.
-
-    `acked_below`: the client has the replies to all its operations below this number. `as_of`: the greatest tick that
-    the client had seen when it first sent the operation (see `shardkv.raftlog.sessions`).
-    """
-
+class _NumbersAndCommand(NamedTuple):
     client: int
     seq: int
     acked_below: int
     as_of: int
     command: bytes
+
+
+class Operation(_NumbersAndCommand):
+    """A command with the numbers that make it take effect only once. If the client sends it again, these numbers are
+    the same. `client` 0 means that there is no session.
+
+    `acked_below`: the client has the replies to all its operations below this number. `as_of`: the greatest tick that
+    the client had seen when it first sent the operation (see `shardkv.raftlog.sessions`). It unpacks into `client`,
+    `seq`, `acked_below`, `as_of` and `command`, and only these are compared.
+    """
+
+    token: bytes | None = None
+    """Who has sent it, as the leader saw it: the id of a token (8 bytes), ``b"admin"`` for the operator's token, ``b"peer"``
+    for the cluster's secret, ``b"self"`` for the leader itself, or ``b""`` in a cluster without tokens. None if that is not
+    known, as in all entries below level 3."""
 
 
 def plain(command: bytes) -> Operation:
@@ -54,16 +63,27 @@ def plain(command: bytes) -> Operation:
 
 def encode_operations(operations: Sequence[Operation]) -> bytes:
     """The data of an entry with these operations."""
-    return dumps([list(op) for op in operations])
+    return dumps([[*op] if op.token is None else [*op, op.token] for op in operations])
 
 
 def decode_operations(data: bytes) -> list[Operation]:
     """The operations of an entry. Raises `CodecError`."""
-    return [operation_of(item) for item in array(loads(data))]
+    operations = []
+    for item in array(loads(data)):
+        if type(item) is list and len(item) == 6:
+            token = item.pop()
+            if type(token) is not bytes or len(token) > _TOKEN_BYTES_MAX:
+                raise CodecError(f"not the id of a token: {shown(token)}")
+            operation = operation_of(item)
+            operation.token = token
+        else:
+            operation = operation_of(item)
+        operations.append(operation)
+    return operations
 
 
 def operation_of(item: Any) -> Operation:
-    """One operation, as it is in an entry or in a request. Raises `CodecError`."""
+    """One operation, as it is in a request: without a token. Raises `CodecError`."""
     client, seq, acked_below, as_of, command = array(item, 5)
     if (
         type(client) is type(seq) is type(acked_below) is type(as_of) is int
@@ -84,12 +104,11 @@ class AppliedAt(_PositionAndTime):
     runs back (see `shardkv.raftlog.group_clock`). A state machine must use it instead of a clock. It unpacks into
     `position` and `time_ms`. `level` is the entry's (see `shardkv.raftlog.levels`)."""
 
-    level: int = LEVEL
+    level: int = 2
 
-    def __new__(cls, position: LogId, time_ms: int = 0, level: int = LEVEL) -> AppliedAt:
+    def __new__(cls, position: LogId, time_ms: int = 0, level: int = 2) -> AppliedAt:
         at = super().__new__(cls, position, time_ms)
-        if level != LEVEL:
-            at.level = level
+        at.level = level
         return at
 
 

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.raftlog.authors import AUTHORS_LEVEL, own
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, ALWAYS, WITH_A_COMMIT, GroupClock, Slack
 from shardkv.raftlog.integrity import NodeComparison
@@ -38,7 +39,6 @@ from shardkv.raftlog.machine import (
     OperationOutcome,
     Unknown,
     encode_operations,
-    plain,
 )
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -339,7 +339,7 @@ class Node:
             may_be_early = getattr(self.rsm.machine, "_alarm_checks_time", False)
             if alarm is not None and may_be_early and self.is_leader() and self._group_clock.has_jumped():
                 # Peers that are down will take this correction for downtime. With an entry, they are behind.
-                self.submit(plain(alarm.command), lambda _: None)
+                self.submit(own(alarm.command), lambda _: None)
             self.store_time(ALONE if alarm is None else ALONE_IF_AWAITED)
 
     def _follow_alarm(self) -> None:
@@ -354,7 +354,7 @@ class Node:
                 self._machine_alarm = Alarm(self.time_ms() + ALARM_AGAIN_MS, alarm.command)
 
         self._alarm_proposed = True
-        self._submitted.append((plain(alarm.command), done))
+        self._submitted.append((own(alarm.command), done))
         self._submitted_bytes += submitted_size(self._submitted[-1][0])
 
     @property
@@ -409,7 +409,7 @@ class Node:
 
     def start(self, operation: Operation) -> LogId | None:
         """Propose an operation at once, without a callback. None if this peer does not lead."""
-        proposal = Proposal(encode_operations([operation]), self.time_ms())
+        proposal = Proposal(self._entry_data([operation]), self.time_ms())
         (outcome,) = self.core.propose_many([proposal], self.clock())
         self._ring()
         return None if isinstance(outcome, ProposalRefusal) else outcome
@@ -605,6 +605,12 @@ class Node:
                 self._submitted.append((operation, done))
                 self._submitted_bytes += submitted_size(operation)
 
+    def _entry_data(self, operations: list[Operation]) -> bytes:
+        """The data of an entry that is proposed now. The level may have changed since the operations were submitted."""
+        if self.core.state.membership.level < AUTHORS_LEVEL:
+            operations = [Operation(*operation) for operation in operations]  # without their tokens
+        return encode_operations(operations)
+
     def _propose(self) -> None:
         self._refuse_growing()
         fitting = self._fitting(len(self._submitted)) if self._submitted else 0
@@ -614,7 +620,7 @@ class Node:
         self._submitted_bytes = sum(submitted_size(operation) for operation, _ in self._submitted)
         batches = list(in_batches(submitted, self.limits, self.rsm.machine.weight))
         time_ms = self.time_ms()
-        proposals = [Proposal(encode_operations([op for op, _ in batch]), time_ms) for batch in batches]
+        proposals = [Proposal(self._entry_data([op for op, _ in batch]), time_ms) for batch in batches]
         outcomes = self.core.propose_many(proposals, self.clock())
         for batch, outcome in zip(batches, outcomes, strict=True):
             if isinstance(outcome, ProposalRefusal):

@@ -50,7 +50,7 @@ class EntryKind(IntEnum):
 FIRST_LEVEL = 1
 """The level of version 0.1.0."""
 
-LEVEL = 2
+LEVEL = 3
 """The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
 
 

@@ -39,7 +39,6 @@ from shardkv.protocol import MAX_REASON_CHARS, Code, Method, error
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.raftlog.storage import format_of, mark_level
-from shardkv.raftlog.types import LEVEL
 from shardkv.replies import OK_FIELDS, Versioned, decode_reply
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
@@ -51,6 +50,8 @@ from shardkv.store.writer import CLOSE_S, ThreadWriter
 STATE = "state"
 STAMP = Stamp("state", cluster=bytes(16), gid=0, peer=0, incarnation=0)
 """The stamp of every such folder. It belongs to no cluster."""
+_LEVEL = 2
+"""The level of a folder. Level 3 changes only the log, and a folder has none. So version 0.2.0 can still open it."""
 
 
 def is_store(folder: Path) -> bool:
@@ -89,22 +90,22 @@ def open_folder(folder: Path) -> LmdbEngine:
 
 def _create(state: Path, tables: tuple[str, ...]) -> None:
     try:
-        LmdbEngine.create(state, tables, STAMP, partial(mark_level, level=LEVEL))
+        LmdbEngine.create(state, tables, STAMP, partial(mark_level, level=_LEVEL))
     except CannotOpen:
         if not state.exists():  # otherwise another process was faster
             raise
 
 
 def _open_now(folder: Path) -> LmdbEngine:
-    """Open a folder to read and write its keys. It has no peers to wait for, so it moves to the highest level at once."""
+    """Open a folder to read and write its keys. It has no peers to wait for, so it moves to its level at once."""
     engine = open_folder(folder)
     try:
         with engine.read() as view:
             KvMachine().alarm(view)  # a server cannot start if these records are damaged
             stamp = read_stamp(view, str(folder / STATE))
-        if stamp.version < format_of(LEVEL):
+        if stamp.version < format_of(_LEVEL):
             with engine.write() as txn:
-                mark_level(txn, LEVEL)
+                mark_level(txn, _LEVEL)
     except StoreError as problem:
         engine.close()
         raise Unavailable(str(problem)) from problem
@@ -175,7 +176,7 @@ class FolderServer:
         self._engine = await trio.to_thread.run_sync(_open_now, self._folder)
         machine = self._machine = _Machine()
         self._writer = ThreadWriter(self._engine, self._end, name="shardkv folder")
-        self._store = KvServer(machine, self._writer, _wall_ms)
+        self._store = KvServer(machine, self._writer, _wall_ms, _LEVEL)
         self._server = GroupServer(self._store, machine, lambda peer: None)
         self._manager = trio.open_nursery()
         self._nursery = await self._manager.__aenter__()

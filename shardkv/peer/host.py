@@ -28,7 +28,8 @@ from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.tokens import TokenWatch
 from shardkv.protocol import NEEDS
-from shardkv.raftlog.net.access import Access, Role
+from shardkv.raftlog.authors import OPERATOR, PEER
+from shardkv.raftlog.net.access import Access, Role, token_id
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -80,6 +81,13 @@ def _access_of(settings: PeerSettings) -> Access | None:
     return Access({settings.secret.verifier: Role.PEER, **({settings.admin: Role.ADMIN} if settings.admin else {})})
 
 
+def _authors_of(settings: PeerSettings) -> dict[bytes, bytes] | None:
+    """What the log calls the tokens of `_access_of`, by their ids."""
+    if settings.secret is None:
+        return None
+    return {token_id(settings.secret.verifier): PEER} | ({token_id(settings.admin): OPERATOR} if settings.admin else {})
+
+
 class _Host:
     """Everything around a replica."""
 
@@ -94,7 +102,9 @@ class _Host:
         self._limits = ServerLimits(**settings.limits)
         self._views = DiskViews(settings.view_command, settings.directory)
         self._admin = Admin(replica, lambda: self._port.status(), self._views, stop, tasks)
-        self._server = GroupServer(replica.node, replica.machine, settings.address_of, self._not_for_the_group)
+        self._server = GroupServer(
+            replica.node, replica.machine, settings.address_of, self._not_for_the_group, _authors_of(settings)
+        )
         self._service = None if make_service is None else make_service(replica, self._server)
         needs = {**NEEDS, **({} if self._service is None else self._service.needs)}
         self._port: TcpServer = TcpServer(

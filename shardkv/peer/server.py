@@ -27,6 +27,7 @@ from shardkv.protocol import (
     encode_command,
     error,
 )
+from shardkv.raftlog.authors import ANYBODY, own
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import (
     Applied,
@@ -36,7 +37,6 @@ from shardkv.raftlog.machine import (
     ReplicatedStateMachine,
     Unknown,
     operation_of,
-    plain,
 )
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
@@ -58,7 +58,7 @@ ARGUMENT_BYTES = 1 << 10
 # Python 3.11 takes long to find the member of an enum.
 _GET, _WATCH, _MOVE = Method.GET, Method.WATCH, Method.MOVE
 
-_EXPIRE = plain(encode_command(Expire()))
+_EXPIRE = own(encode_command(Expire()))
 
 Extra = Callable[[Request], None]
 
@@ -100,7 +100,8 @@ class Gate:
 
 class GroupServer:
     """Handles the requests of one peer. `address_of` returns the address of a peer, for hints. `extra` takes the
-    methods that are not for the group: the calls about the peer, and those of the controllers."""
+    methods that are not for the group: the calls about the peer, and those of the controllers. `authors` has the word that
+    the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if nobody proves a token."""
 
     def __init__(
         self,
@@ -108,7 +109,9 @@ class GroupServer:
         machine: VersionedMachine,
         address_of: Callable[[int], str | None],
         extra: Extra | None = None,
+        authors: Mapping[bytes, bytes] | None = None,
     ) -> None:
+        self._authors = authors
         self.group = group
         self.machine = machine
         self.address_of = address_of
@@ -236,6 +239,7 @@ class GroupServer:
             REPLY.reach()
             request.reply(self.encode(outcome))
 
+        operation.token = ANYBODY if self._authors is None else self._authors.get(request.token, request.token)
         self.group.submit(operation, reply, idempotent=request.method == _MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:

@@ -56,7 +56,7 @@ from shardkv.raftlog.net.tls import _expires_s, named_token
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
-from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId
 from shardkv.redis.commands import SCRIPTS, RedisError, answers, glob, joined, key_commands, split
 from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
 from shardkv.replies import decode_reply, number_of, outcome_of
@@ -73,7 +73,7 @@ from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.inspect import export
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)
-AT = AppliedAt(LogId(1, 1), 1000)
+AT = AppliedAt(LogId(1, 1), 1000, LEVEL)
 NEXT = b"\xff\xfe"
 """Stands between two calls for a state machine, and between two records."""
 READS: dict[Method, list[Any]] = {
@@ -173,7 +173,7 @@ def _machine(data: bytes) -> None:
     machine, engine = serving_machine(2)
     with engine.write() as txn:
         for number, call in enumerate(filter(None, data.split(NEXT))):
-            at = AppliedAt(LogId(1, 2 + number), AT.time_ms + 10 * number)
+            at = AppliedAt(LogId(1, 2 + number), AT.time_ms + 10 * number, LEVEL)
             if call[0] not in READS:
                 machine.apply(txn, call[1:], at, None)
                 machine.settle(txn)

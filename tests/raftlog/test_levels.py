@@ -56,7 +56,7 @@ def test_an_entry_and_its_membership_have_the_same_level():
 def test_the_time_of_an_entry_still_unpacks_into_two():
     at = AppliedAt(LogId(1, 2), 3, 1)
     position, time_ms = at
-    assert (position, time_ms, at.level, AppliedAt(position).level) == ((1, 2), 3, 1, LEVEL)
+    assert (position, time_ms, at.level, AppliedAt(position).level) == ((1, 2), 3, 1, 2)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_the_time_of_an_entry_still_unpacks_into_two():
     ],
     ids=["entry", "base", "intent", "applied"],
 )
-@pytest.mark.parametrize(("members", "version"), [(OLD, 2), (NEW, 3)])
+@pytest.mark.parametrize(("members", "version"), [(OLD, 2), (NEW, 3), (replace(OLD, level=3), 4)])
 def test_the_stamp_rises_with_the_first_record_of_a_level_and_not_before(write, members, version):
     with MemoryEngine(MemoryDisk(LOG_TABLES)).write() as txn:
         write_stamp(txn, Stamp("log", bytes(16), 1, 0, 1))

@@ -80,7 +80,7 @@ def compare(ours: list[dict], theirs: list[dict]) -> None:
             keys = {"noop": ("leader", "boot"), "membership": ("voters", "learners", "level")}[entry["kind"]]
             assert entry["data"] == [shown[key] for key in keys]
             continue
-        for (client, seq, _, _, (tag, *fields)), operation in zip(entry["data"], shown["operations"], strict=True):
+        for (client, seq, _, _, (tag, *fields), _), operation in zip(entry["data"], shown["operations"], strict=True):
             assert (client, seq) == (int(operation.get("client", "0"), 16), operation.get("seq", 0))
             assert tags[tag] == operation["command"]
             if tags[tag] == "put":

@@ -113,7 +113,7 @@ def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):
     call("upgrade", "--dir", folder)
     for file in folder.glob("server-1-*.toml"):
         edit(file, f'"{file.stem}"', '"server-0-0"')
-        edit(file, "level = 2", "level = 1")
+        edit(file, f"level = {LEVEL}", "level = 1")
         assert read_settings(file).directory == folder / "server-0-0"
         shutil.rmtree(folder / file.stem)
     assert stored_level(folder, need_manifest(folder)).level == 1

@@ -17,7 +17,7 @@ from shardkv.protocol import (
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
 from shardkv.raftlog.sessions import SESSIONS_MAX, apply_operation
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 
 
@@ -33,7 +33,7 @@ class Box:
         """The time of the next entry."""
 
     def now(self) -> AppliedAt:
-        return AppliedAt(LogId(1, self.applied), self.time_ms)
+        return AppliedAt(LogId(1, self.applied), self.time_ms, LEVEL)
 
     def run(self, op: Operation) -> list[Any]:
         self.applied += 1

@@ -148,6 +148,7 @@ def test_the_largest_put_and_the_largest_chunk_fit_into_an_entry() -> None:
     chunk = InstallChunk(16383, MAX_NUM, position, bytes(MAX_ENTRIES_BYTES))
     for command in (put, chunk):
         op = plain(encode_command(command))._replace(client=(1 << 64) - 1, seq=(1 << 63), as_of=1 << 63)
+        op.token = bytes(8)
         assert len(encode_operations([op])) <= MAX_ENTRY_BYTES
 
 

@@ -1,4 +1,4 @@
-"""A cluster of the second release, installed from git, is upgraded peer by peer while clients of both versions write."""
+"""A cluster of an earlier release, installed from git, is upgraded peer by peer while clients of both versions write."""
 
 import json
 import subprocess
@@ -10,10 +10,13 @@ import pytest
 
 import shardkv
 from shardkv.config import shard_of
+from shardkv.raftlog.machine import decode_operations
+from shardkv.raftlog.storage import read_entries
+from shardkv.raftlog.types import EntryKind
+from shardkv.tools.inspect.directory import open_log
 from shardkv.version import VERSION
 from tests.tools.installed import CHECKOUT, make_environment, pip
 
-RELEASE = "68f5d17"
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 
 LOAD = """
@@ -81,11 +84,11 @@ class Program:
                 writer.kill()
 
 
-def install_release(folder):
-    if subprocess.run(["git", "-C", CHECKOUT, "cat-file", "-e", RELEASE], capture_output=True).returncode:
-        pytest.skip(f"this checkout does not have the commit {RELEASE}")
+def install_release(folder, release):
+    if subprocess.run(["git", "-C", CHECKOUT, "cat-file", "-e", release], capture_output=True).returncode:
+        pytest.skip(f"this checkout does not have the commit {release}")
     make_environment(folder)
-    source = f"git+file://{CHECKOUT}@{RELEASE}"
+    source = f"git+file://{CHECKOUT}@{release}"
     subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", "--no-deps", source], check=True)
     return folder / "bin/python"
 
@@ -98,9 +101,16 @@ def at_rest(status):
     return healthy(status) and len({(row["gid"], *row["applied"]) for row in status.values()}) == 4
 
 
-def formats(new):
-    found = new.run("inspect", "info", "--json", *(new.folder / name for name in PEERS))
+def formats(new, names=PEERS):
+    found = new.run("inspect", "info", "--json", *(new.folder / name for name in names))
     return [json.loads(line)["format"] for line in found.stdout.splitlines()]
+
+
+def authors(directory):
+    """The levels of a peer's operations, each with whether it is known who has sent them."""
+    with open_log(directory) as peer, peer.log.read() as txn:
+        entries = [entry for entry in read_entries(txn) if entry.kind is EntryKind.COMMAND]
+    return {(entry.level, op.token is not None) for entry in entries for op in decode_operations(entry.data)}
 
 
 def compact_group_1(folder):
@@ -114,7 +124,7 @@ def compact_group_1(folder):
 @pytest.mark.process
 def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
     folder = tmp_path / "cluster"
-    old, new = Program(install_release(tmp_path / "old"), folder), Program(sys.executable, folder)
+    old, new = Program(install_release(tmp_path / "old", "68f5d17"), folder), Program(sys.executable, folder)
     counts = {}
     with ExitStack() as running:
         running.callback(new, "down")
@@ -142,13 +152,13 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             old.until(healthy)
             new.restart(*PEERS[:3])
 
-            assert new("upgrade") == "the cluster is at level 2 now\n"
-            assert new("upgrade") == "the cluster is at level 2 already\n"
-            assert formats(new) == [3] * 9
+            assert new("upgrade") == "the cluster is at level 3 now\n"
+            assert new("upgrade") == "the cluster is at level 3 already\n"
+            assert formats(new) == [4] * 9
             an_old_peer_is_kept_out(old, new)
             new("group", "add", 3)
         status = new.until(at_rest)
-        assert {row["level"] for row in status.values()} == {2}
+        assert {row["level"] for row in status.values()} == {3}
         assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 4
         assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
         with shardkv.connect_sync(folder, deadline_s=60) as kv:
@@ -158,17 +168,43 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
-    assert new("upgrade") == "the cluster is at level 2 already\n"
+    assert new("upgrade") == "the cluster is at level 3 already\n"
+
+
+@pytest.mark.system
+@pytest.mark.process
+def test_a_small_cluster_of_level_2_under_load_is_upgraded_peer_by_peer(tmp_path):
+    folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
+    old, new = Program(install_release(tmp_path / "old", "e46a157"), folder), Program(sys.executable, folder)
+    counts = {}
+    with ExitStack() as running:
+        running.callback(new, "down")
+        old("up", "--detach", "--ctrl-peers", 1, "--groups", 1, "--shards", 2)
+        with old.load("old", counts):
+            new.restart(*names[:3])
+            new("peer", "lead", "server-1-0")  # a new leader, and an old follower
+            refused = new.run("upgrade", "--dir", folder)
+            assert refused.returncode == 1 and "version 0.2.0 still runs on server-1-2." in refused.stderr
+            new.restart(names[3])
+            assert formats(new, names) == [3] * 4
+            assert new("upgrade") == "the cluster is at level 3 now\n"
+            new("peer", "stop", names[3])
+            refused = old.run("peer", "start", names[3], "--dir", folder)
+            assert refused.returncode and "has format 4, but this program reads up to 3" in refused.stderr
+        assert old("get", "old/count").split()[0] == str(counts["old"])
+    assert all(authors(folder / name) == {(2, False), (3, True)} for name in names[1:3])
+    assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
+    assert new.run("inspect", "verify", folder).returncode == 0
 
 
 def an_old_peer_is_kept_out(old, new):
     name = "server-2-1"
     new("peer", "stop", name)
     refused = old.run("peer", "start", name, "--dir", old.folder)
-    assert refused.returncode and "has format 3, but this program reads up to 2" in refused.stderr
+    assert refused.returncode and "has format 4, but this program reads up to 2" in refused.stderr
     old("peer", "replace", name)  # a new disk has no stamp that could tell it
     log = old.folder / "logs" / f"{name}.jsonl"
-    status = new.until(lambda _: "group 2 is at level 2, which peer 1 does not offer" in log.read_text())
+    status = new.until(lambda _: "group 2 is at level 3, which peer 1 does not offer" in log.read_text())
     assert status[name]["mode"] == "recovering"
     for command, words in (("status", "its group refuses it"), ("upgrade", f"0.1.0 still runs on {name}")):
         told = new.run(command, "--dir", new.folder)

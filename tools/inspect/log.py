@@ -328,7 +328,9 @@ def diagnostic(entry: Entry, *, in_hex: bool = False) -> str:
         if entry.kind is not EntryKind.COMMAND:
             return f"[{head}, <<{_item(loads(entry.data), in_hex)}>>]"
         operations = ", ".join(
-            f"[{', '.join(map(str, op[:4]))}, {_embedded(op.command, in_hex)}]" for op in decode_operations(entry.data)
+            f"[{', '.join(map(str, op[:4]))}, {_embedded(op.command, in_hex)}"
+            + ("]" if op.token is None else f", {_item(op.token, in_hex)}]")
+            for op in decode_operations(entry.data)
         )
         return f"[{head}, <<[{operations}]>>]"
     except CodecError:

@@ -169,7 +169,7 @@ class SimGroup:
         compare: bool = False,
         forming: bool = False,
         service: Callable[[SimGroup, int, SimPeer], Any] | None = None,
-        level: int = LEVEL,
+        level: int = 2,
     ) -> None:
         self._world = world
         self._gid = gid

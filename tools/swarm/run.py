@@ -27,7 +27,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.state import Leader
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId
+from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.checker.history import History, Op
 from shardkv.tools.checker.linearizability import HistoryBroken, Verdict
@@ -202,7 +202,7 @@ class Run:
             page_bytes=shape.page_bytes,
             forming=shape.forming,
             machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
-            level=FIRST_LEVEL if shape.upgrade else LEVEL,
+            level=shape.old_level if shape.upgrade else LEVEL,
         )
         for gid in range(1, shape.groups + 1):
             cluster.group(gid)

@@ -13,6 +13,7 @@ from random import Random
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.writer import FAST_S
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.network import NetConditions
@@ -94,7 +95,8 @@ class Shape:
     wrong_addresses: bool
     """Whether the list of each group contains an address of another group."""
     upgrade: bool
-    """Whether the cluster begins at the first level, and is upgraded during the faults."""
+    """Whether the cluster begins at `old_level`, and is upgraded during the faults."""
+    old_level: int
     tcp: bool
     """Whether all hosts use our TCP code, on a simulated network."""
     net: NetConditions
@@ -156,6 +158,7 @@ def features(shape: Shape) -> list[str]:
         "groups that form": shape.forming,
         "a client that lies": shape.liar > Role.NOBODY,
         "an upgrade": shape.upgrade,
+        "an upgrade from level 2": shape.upgrade and shape.old_level == 2,
         "our TCP code": shape.tcp,
         "addresses of other groups": shape.wrong_addresses and shape.groups > 1,
         "entries that wait to be applied": shape.limits.apply_s == 0,
@@ -219,6 +222,7 @@ def draw(seed: int) -> Shape:
         liar=of("liar").choice((Role.NOBODY, Role.NOBODY, Role.READ, Role.WRITE)),
         wrong_addresses=of("wrong addresses").random() < 0.25,
         upgrade=service and of("upgrade").random() < 0.6,
+        old_level=of("old level").randrange(FIRST_LEVEL, LEVEL),
         tcp=of("tcp").random() < 0.03,
         net=_net(of),
         disk=disk,

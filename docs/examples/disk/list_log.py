@@ -22,14 +22,14 @@ with lmdb.open(f"{sys.argv[1]}/log", readonly=True, max_dbs=2, lib_version=0) as
     meta, entries = (env.open_db(name, create=False) for name in (b"meta", b"entries"))
     with env.begin() as txn:
         stamp = payload(b"meta", b"format", txn.get(b"format", db=meta))
-        if stamp[0] not in (2, 3):
-            sys.exit(f"this is format {stamp[0]}, not 2 or 3")
+        if stamp[0] not in (2, 3, 4):
+            sys.exit(f"this is format {stamp[0]}, not 2, 3 or 4")
         (_, base), _ = payload(b"meta", b"base", txn.get(b"base", db=meta))
         for key, record in txn.cursor(entries):
             term, index, kind, level, time_ms, data = payload(b"entries", key, record)
             data = cbor2.loads(data)
             if KINDS[kind] == "command":
-                data = [[*numbers, cbor2.loads(command)] for *numbers, command in data]
+                data = [[*op[:4], cbor2.loads(op[4]), *(token.hex() for token in op[5:])] for op in data]
             entry = {"index": index, "term": term, "kind": KINDS[kind], "level": level, "time_ms": time_ms}
             entry |= {"compacted": index <= base, "data": data}
             print(json.dumps(entry, default=lambda raw: raw.decode(errors="backslashreplace")))

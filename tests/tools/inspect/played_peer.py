@@ -88,7 +88,7 @@ class Past:
 def step(machine: GroupMachine, txn: WriteTxn, entry: Entry) -> None:
     if entry.kind is EntryKind.COMMAND:
         for operation in decode_operations(entry.data):
-            apply_operation(machine, txn, operation, AppliedAt(entry.id, entry.time_ms))
+            apply_operation(machine, txn, operation, AppliedAt(entry.id, entry.time_ms, entry.level))
 
 
 def make_past(seed: int, count: int = 30) -> Past:

@@ -1,0 +1,33 @@
+"""Who has sent an operation: the values of `Operation.token`, which the log has from level 3 on.
+
+A token of `shardkv token add` is named by its id (`shardkv.raftlog.net.access.token_id`). That is a hash of its verifier,
+which each peer's directory has anyway. The directory has nothing of the operator's token and of the cluster's secret, so
+these get a word instead of an id.
+
+**The rule**: only the leader says who has sent an operation, and no state machine learns it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shardkv.raftlog.machine import Operation, plain
+
+AUTHORS_LEVEL: Final = 3
+"""The first level whose entries name who has sent their operations."""
+
+ANYBODY: Final = b""
+"""A caller of a cluster without tokens."""
+LEADER: Final = b"self"
+"""Nobody has sent it: the leader lets keys expire, or writes a record as the controller."""
+PEER: Final = b"peer"
+"""A caller with the cluster's secret, such as a controller that moves a shard."""
+OPERATOR: Final = b"admin"
+"""A caller with the operator's token."""
+
+
+def own(command: bytes) -> Operation:
+    """An operation of the leader itself. It has no session."""
+    operation = plain(command)
+    operation.token = LEADER
+    return operation

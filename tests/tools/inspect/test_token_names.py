@@ -1,0 +1,99 @@
+"""The log names who has written, however the write came."""
+
+import json
+import socket
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.peer.tokens import Grant
+from shardkv.raftlog.machine import decode_operations
+from shardkv.raftlog.net.access import Role, Token, token_id
+from shardkv.raftlog.storage import read_entries
+from shardkv.raftlog.types import EntryKind
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.inspect.directory import open_log
+from shardkv.tools.inspect.token_names import token_name
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.world import simulate
+from tests.raftlog.test_authors import stored
+from tests.releases.stored import call
+from tests.tools.cluster.test_redis_programs import redis_port
+
+
+def written(directory):
+    """Each command, with who has sent it."""
+    with open_log(directory) as peer, peer.log.read() as txn:
+        entries = [entry for entry in read_entries(txn) if entry.kind is EntryKind.COMMAND]
+    return [(op.command, token_name(op.token, directory)) for one in entries for op in decode_operations(one.data)]
+
+
+def by_redis(port, token, keys):
+    with socket.create_connection(("127.0.0.1", port), 30) as connection, connection.makefile("rwb", 0) as file:
+        for line in (f"AUTH {token}", *(f"SET {key} by-redis" for key in keys)):
+            file.write(f"{line}\r\n".encode())
+            assert file.readline() == b"+OK\r\n"
+
+
+async def until_accepted(folder, token):
+    with trio.fail_after(30):
+        while not all((folder / f"server-{gid}-0/tokens").exists() for gid in range(3)):
+            await trio.sleep(0.05)
+    async with shardkv.connect(folder, token=token, deadline_s=30) as kv:
+        await kv.put("a", b"by-shop", ttl=0.01)
+        with trio.fail_after(30):
+            while [row async for row in kv.scan()]:
+                await trio.sleep(0.01)
+
+
+@pytest.mark.process
+def test_each_way_to_write_is_named_and_no_token_is_stored(tmp_path, monkeypatch):
+    monkeypatch.delenv("SHARDKV_TOKEN")
+    monkeypatch.setenv("SHARDKV_DIR", str(folder := tmp_path / "data"))
+    cluster, port = LocalCluster(folder), redis_port()
+    try:
+        trio.run(cluster.up, Layout(ctrl_peers=1, groups=2, replicas=1, shards=2, redis=port))
+        token = json.loads(call("token", "add", "shop", "--role", "write", "--json"))["token"]
+        trio.run(until_accepted, folder, token)
+        call("put", "b", "by-operator")
+        by_redis(port, token, "cdefgh")  # some are of the port's own group, and some are passed on
+    finally:
+        trio.run(cluster.down)
+    groups = [written(folder / f"server-{gid}-0") for gid in (1, 2)]
+    for rows in groups:
+        assert {name for command, name in rows if b"by-redis" in command} == {"token shop"}
+    names = {
+        (command[command.find(b"by-") :][:7], name) for rows in groups for command, name in rows if b"by-" in command
+    }
+    assert names == {(b"by-shop", "token shop"), (b"by-oper", "the operator"), (b"by-redi", "token shop")}
+    assert {name for rows in groups for command, name in rows if b"by-" not in command} >= {
+        "a peer",
+        "the leader itself",
+    }
+    assert {name for _, name in written(folder / "server-0-0")} == {"the leader itself"}
+    files = b"".join(file.read_bytes() for file in folder.glob("server-[12]-0/log/data.mdb"))
+    shop, operator = Token.parse(token), Token.parse((folder / "admin.token").read_text())
+    for secret in (shop.secret, shop.verifier, operator.secret, operator.verifier, token_id(operator.verifier)):
+        assert secret not in files
+
+
+def test_a_name_that_a_caller_has_not_proved_is_not_stored(tmp_path):
+    async def main(world):
+        cluster = SimCluster(world, shards=1, service=True)
+        for gid in (0, 1):
+            cluster.start_group(gid)
+        await cluster.controller_client().init({1: cluster._servers(1)})
+        await cluster.client().put("key", b"value")
+        group = cluster.group(1)
+        return decode_operations(stored(group.peers[await group.wait_leader()])[-1][1])[0].token
+
+    assert token_name(simulate(main), tmp_path) == "a caller without a token"
+
+
+def test_a_withdrawn_token_is_named_by_an_earlier_list_or_by_its_id(tmp_path):
+    grant = Grant("shop", bytes(32), Role.WRITE, 0)
+    token = token_id(grant.verifier)
+    assert token_name(token, tmp_path) == f"a token with the id {token.hex()}"
+    assert token_name(token, tmp_path, [grant]) == "token shop"
+    assert token_name(None, tmp_path, [grant]) == "unknown"

@@ -1,0 +1,46 @@
+"""From the token in a log entry (`Operation.token`) to words."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+
+from shardkv.peer.tokens import FILE, Grant, checked_grants
+from shardkv.raftlog import authors
+from shardkv.raftlog.codec import CodecError, loads
+from shardkv.raftlog.net.access import token_id
+
+_WORDS = {
+    None: "unknown",
+    authors.ANYBODY: "a caller without a token",
+    authors.LEADER: "the leader itself",
+    authors.PEER: "a peer",
+    authors.OPERATOR: "the operator",
+}
+
+
+def token_name(token: bytes | None, directory: Path, earlier: Iterable[Grant] = ()) -> str:
+    """Who has sent an operation of the log in this peer's directory: "token shop", "the operator", "a peer", "the leader
+    itself", "a caller without a token", or "unknown" for an entry below level 3.
+
+    The names are from the peer's last list of tokens, and from `earlier`: older lists, which the controllers' log has. A
+    token that is in neither, because it was withdrawn, is shown by its id.
+    """
+    if token is None or token in _WORDS:
+        return _WORDS[token]
+    try:
+        changed_ns = (directory / FILE).stat().st_mtime_ns
+    except OSError:
+        changed_ns = 0
+    name = _names(directory / FILE, changed_ns).get(token)
+    name = name or next((grant.name for grant in earlier if token_id(grant.verifier) == token), None)
+    return f"token {name}" if name else f"a token with the id {token.hex()}"
+
+
+@lru_cache(maxsize=64)
+def _names(file: Path, changed_ns: int) -> dict[bytes, str]:
+    with suppress(OSError, CodecError):
+        return {token_id(grant.verifier): grant.name for grant in checked_grants(loads(file.read_bytes()))}
+    return {}
