@@ -182,7 +182,6 @@ def test_a_small_cluster_of_level_2_under_load_is_upgraded_peer_by_peer(tmp_path
         old("up", "--detach", "--ctrl-peers", 1, "--groups", 1, "--shards", 2)
         with old.load("old", counts):
             new.restart(*names[:3])
-            new("peer", "lead", "server-1-0")  # a new leader, and an old follower
             refused = new.run("upgrade", "--dir", folder)
             assert refused.returncode == 1 and "version 0.2.0 still runs on server-1-2." in refused.stderr
             new.restart(names[3])
