@@ -12,14 +12,15 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.api import ControllerClient, upgrade
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.storage import LOG_TABLES
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import failpoints, peer_statuses
+from shardkv.tools.cluster.peer_calls import failpoints, group_levels, peer_statuses
 from shardkv.tools.inspect.reader import peer_info
 from shardkv.tools.inspect.verdict import findings
 from shardkv.tools.serve import main as serve
@@ -32,6 +33,7 @@ DURABLE = ("begin", "commit", "done")
 ASKED = ("begin", "done")
 MOVES = [f"move.{step}.{at}" for step in ("probe", "freeze", "read", "copy", "install", "delete") for at in ASKED]
 CONFIGS = [f"config.{step}.{at}" for step in ("next", "record", "current", "cleaned") for at in ASKED]
+UPGRADE = ("upgrade.", "move.upgrade.")
 SNAPSHOTS = [f"snapshot.{step}.{at}" for step in ("clear", "stage", "intent", "flip", "reset") for at in DURABLE]
 
 
@@ -189,9 +191,59 @@ async def test_killed_at_every_place_in_every_role(tmp_path: Path, monkeypatch: 
             "form.",
             "snapshot.drop",
             "shrink.",
+            *UPGRADE,
         )  # other tests'
         known = {name for name in FAILPOINTS if not name.startswith(elsewhere)}
         assert it.hit == known, f"never killed at {sorted(known - it.hit)}"
+
+
+@pytest.mark.system
+async def test_a_controller_killed_at_every_place_of_an_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shardkv.tools.cluster.local.LEVEL", FIRST_LEVEL)  # as an earlier release made it
+    async with bench(tmp_path / "c", Layout(ctrl_peers=3, groups=2, replicas=2, join=False), monkeypatch) as it:
+
+        async def upgrades() -> None:
+            while True:
+                with suppress(KvError):
+                    await upgrade(it.ctl, LEVEL)
+                await trio.sleep(0.1)
+
+        async def joins_without_a_leader() -> None:
+            """A group with a leader would be raised before the change begins, not by its first shard."""
+            await it.cluster.kill("server-2-1")
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(it.changes)
+                while (await it.ctl.routing()).next is None:
+                    await trio.sleep(0.05)
+                with trio.CancelScope(shield=True):
+                    await it.cluster.start("server-2-1")
+
+        await it.kv.put("k", b"v")
+        it.acknowledged["k"] = b"v"
+        for point in (f"upgrade.{step}.{at}" for step in ("controllers", "group") for at in ASKED):
+            await it.strike(await it.role(0, "leader"), point, upgrades)
+        await upgrade(it.ctl, LEVEL)
+        assert group_levels(await it.cluster.status()) == {0: LEVEL, 1: LEVEL, 2: FIRST_LEVEL}
+        name = await it.role(0, "leader")
+        for peer in it.cluster.addresses(0).keys() - {name}:  # the next leader goes on with the change at once
+            await failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=kill"])
+        await it.kill_at(name, "move.upgrade.begin", joins_without_a_leader)
+        with trio.fail_after(30):
+            while len(it.cluster.running(0)) > 1:
+                await trio.sleep(0.02)
+        it.hit.add("move.upgrade.done")
+        for peer in it.cluster.running(0):
+            await failpoints(it.rpc, it.cluster.address(peer), ["move.upgrade.done=off"])
+        for peer in it.cluster.addresses(0).keys() - it.cluster.running(0):
+            await it.cluster.start(peer)
+        with trio.fail_after(30):
+            while 2 not in (await it.ctl.query(deadline_s=20)).groups:
+                await trio.sleep(0.02)
+        assert group_levels(await it.cluster.status()) == {0: LEVEL, 1: LEVEL, 2: LEVEL}
+        await it.check()
+        assert it.hit == {name for name in FAILPOINTS if name.startswith(UPGRADE)}
 
 
 @pytest.mark.system  # ten seconds
