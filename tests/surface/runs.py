@@ -205,6 +205,8 @@ def _accidents(run: Runner) -> None:
         f"info {peer}",
         f"get {peer} {key} --through-log",
         f"history {peer} {key}",
+        f"history killed-in-a-move {key}",
+        f"log {peer} --outcomes",
         f"sessions {peer} --through-log",
     ):
         run(f"inspect {line} --json")

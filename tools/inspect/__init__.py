@@ -6,7 +6,8 @@ reads:
     reader                    asks: it starts the process below, or `remote` for a running peer
     verbs                     the process that reads, and its table of questions
     directory                 opens the environments of a peer
-    info, log, state, replay, verify, survey, traces, export, repair                  answer the questions
+    info, listing, follow, state, replay, history, verify, survey, traces, export, repair      answer the questions
+    describe, wording, table  show an entry as an object, in words, and as lines
 
-`verdict`, `commitment`, `diff`, `timeline` and `shiviz` put the answers of several peers together.
+`verdict`, `commitment`, `beside`, `key_history`, `diff`, `timeline` and `shiviz` put the answers of several peers together.
 """

@@ -75,6 +75,12 @@ def info(directory: Path) -> Row:
         return found
 
 
+def who(directory: Path) -> Row:
+    """The `heading` of a peer, and `shard_count`: the number of shards, null if it is not known."""
+    with open_log(directory) as peer:
+        return {**heading(peer), "shard_count": shard_count(peer)}
+
+
 def heading(peer: OpenPeer) -> Row:
     """The peer's identity, and the positions of its log and its state. Those of a kvsrv are 0."""
     stamp = peer.stamp
@@ -125,8 +131,8 @@ def _state(peer: OpenPeer) -> Row:
     with moment(peer, shards=shards) as now:
         found: Row = {"state_hash_now": now.machine.state_hash(now.txn).hex()}
         if not peer.is_controller:
-            known = shards is not None or peer.stamp.gid == 0
-            return found | {"shards": [list(row) for row in now.machine.shard_table(now.txn)] if known else []}
+            table = now.machine.shard_table(now.txn) if now.shards_known else []
+            return found | {"shards": [list(row) for row in table]}
         return found | {"config": _configuration(now, shards), "config_committed": committed_configuration(peer)}
 
 

@@ -73,14 +73,15 @@ def readable_entries(engine: Engine, first: int, last: int) -> Iterator[Entry | 
     another moment. So they end earlier if a running peer removes its last entries meanwhile."""
     while first <= last:
         with engine.read() as txn:
-            batch = _batch(txn, first, last)
+            batch = batch_from(txn, first, last)
         if not batch:
             return
         yield from batch
         first = (batch[-1].last if isinstance(batch[-1], Gap) else batch[-1].id.index) + 1
 
 
-def _batch(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
+def batch_from(txn: ReadTxn, expected: int, last: int) -> list[Entry | Gap]:
+    """The first batch of `readable_entries`."""
     found: list[Entry | Gap] = []
     size = 0
     try:

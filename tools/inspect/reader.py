@@ -121,7 +121,7 @@ def peer_info(place: Path) -> Row:
 
 def log_lines(place: Path, form: str = "table", **wanted: Any) -> Iterator[Row]:
     """The entries of a log as text, block by block: {text, counts (by kind), through (an index), first, last (of the
-    whole log)}. `form` is table, jsonl or diag, or count for no text. `wanted` are fields of `log.Wanted`. Raises
+    whole log)}. `form` is table, jsonl or diag, or count for no text. `wanted` are fields of `listing.Wanted`. Raises
     `Unreadable`, also after some blocks.
 
     Several processes read a long log, each its share of the blocks. The first one says how many are useful. The

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import merge
 from itertools import islice
 from pathlib import Path
@@ -39,10 +39,11 @@ from shardkv.replies import decode_reply
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64
+from shardkv.tools.inspect.describe import plain
 from shardkv.tools.inspect.directory import NotThere, OpenPeer, View, open_peer
-from shardkv.tools.inspect.log import Wanted, plain
+from shardkv.tools.inspect.readable import Skipping, indexes
 from shardkv.tools.inspect.shard_count import ShardsUnknown, shard_count
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, position, shown
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, key_meant, position, shown
 
 OVERLAY_BYTES_MAX = 256 << 20
 """The most effects that are kept in memory if there is no directory for them."""
@@ -162,7 +163,8 @@ def joins(log: ReadTxn, applied: LogId) -> bool:
 @dataclass(frozen=True)
 class Moment:
     """A state to look at. `at` is the position that it is as of, and `stored` that of the state on disk; both are
-    None for a kvsrv. `through_log`: the entries between them were applied in memory."""
+    None for a kvsrv. `through_log`: the entries between them were applied in memory. `last` is where the
+    log ends. Without `shards_known`, the machine's number of shards is not the cluster's, and the state has no shard."""
 
     peer: str
     is_controller: bool
@@ -171,11 +173,13 @@ class Moment:
     through_log: bool
     txn: ReadTxn
     machine: VersionedMachine
+    last: int | None = None
+    shards_known: bool = True
 
     def heading(self) -> Row:
         """Whose state it is, and as of when."""
         at, stored = (None if one is None else list(one) for one in (self.at, self.stored))
-        return {"peer": self.peer, "at": at, "through_log": self.through_log, "stored": stored}
+        return {"peer": self.peer, "at": at, "through_log": self.through_log, "stored": stored, "last": self.last}
 
 
 @contextmanager
@@ -190,8 +194,11 @@ def moment(
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
         stored = None if view.log is None else read_applied(view.meta)[0]
+        last = None if view.log is None else indexes(view.log)[1]
+        known = shards is not None or peer.stamp.gid == 0
+        now = Moment(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine, last, known)
         if not through_log or view.log is None or stored is None:
-            yield Moment(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine)
+            yield now
             return
         commit = max(read_hard(view.log).commit, committed)
         with overlaid(view, stored) as player:
@@ -199,7 +206,7 @@ def moment(
                 for entry in read_entries(view.log, stored.index + 1, commit):
                     need_shards(peer, shards, entry)
                     player.play(entry)
-            yield Moment(peer.name, peer.is_controller, player.at, stored, True, player.view, view.machine)
+            yield replace(now, at=player.at, through_log=True, txn=player.view)
 
 
 def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
@@ -214,12 +221,12 @@ def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
 def get(directory: Path, key: str, in_hex: bool, **options: Any) -> Row:
     """A key (in hex): an object with the keys of `Moment.heading` and `key_row`. `options` are those of `moment`."""
     with open_peer(directory) as peer, moment(peer, **options) as now:
-        return {**now.heading(), **key_row(now, bytes.fromhex(key), in_hex)}
+        return {**now.heading(), **meant_row(now, bytes.fromhex(key), in_hex)}
 
 
-def scan(directory: Path, through_log: bool, shards: int | None, **bounds: Any) -> Iterator[Row]:
+def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
     """The heading, then `rows`, which explains `bounds`."""
-    with open_peer(directory) as peer, moment(peer, through_log=through_log, shards=shards) as now:
+    with open_peer(directory) as peer, moment(peer, through_log=through_log, shards=shards, committed=committed) as now:
         yield now.heading()
         yield from rows(now, **bounds)
 
@@ -229,12 +236,19 @@ def key_text(key: bytes, in_hex: bool) -> str:
     return key.hex() if in_hex else shown(key, MAX_KEY_BYTES)
 
 
+def meant_row(now: Moment, key: bytes, in_hex: bool) -> Row:
+    """As `key_row`. If there is no such key, but a binary one that is shown like it, then that one."""
+    row = key_row(now, key, in_hex)
+    other = row if row["found"] or in_hex else key_row(now, key_meant(key), in_hex)
+    return other if other["found"] else row
+
+
 def key_row(now: Moment, key: bytes, in_hex: bool) -> Row:
     """A key with its shard, version and value. If it is not there, `found` is false, the version 0 and the value
-    null."""
+    null. The shard is null if the number of shards is not known."""
     shard = shard_of(key, now.machine.shard_count(now.txn))
     record = now.machine.record(now.txn, shard)
-    row = {"key": key_text(key, in_hex), **_shard_row(shard, record)}
+    row = {"key": key_text(key, in_hex), **_shard_row(shard, record), "shard": shard if now.shards_known else None}
     scope = scope_of(shard, record)
     found = versioned.live_row(now.txn, scope, key, record.time_ms) if record.state in HELD else None
     if found is None:
@@ -253,7 +267,9 @@ def rows(
 ) -> Iterator[Row]:
     """The keys with `prefix` and start <= key < stop (all in hex) of all shards, or of one, in order of the keys. At
     most `limit`. The last object is {shown, next}: `next` is the first key that the limit left out, in hex, or
-    null."""
+    null. It also has `unreadable` if damaged rows were left out."""
+    txn = Skipping(now.txn)
+    now = replace(now, txn=txn)
     prefix_end = prefix_stop(bytes.fromhex(prefix))
     first = max(bytes.fromhex(prefix), bytes.fromhex(start))
     last = min(
@@ -269,7 +285,11 @@ def rows(
         value = _value_row(now, row, in_hex)
         yield {"key": key_text(key, in_hex), "shard": number, "state": record.state.name.lower(), **value}
         count += 1
-    yield {"shown": count, "next": following}
+    yield {"shown": count, "next": following, **_unreadable(txn)}
+
+
+def _unreadable(txn: Skipping) -> Row:
+    return {"unreadable": [str(error) for error in txn.skipped]} if txn.skipped else {}
 
 
 def _stream(
@@ -288,6 +308,8 @@ def _stream(
 def held(now: Moment, shard: int | None = None) -> Iterator[tuple[int, ShardRecord]]:
     """The shards that have rows and sessions here, in order; with `shard` at most this one. Raises `NotThere` if the
     cluster has no such shard."""
+    if not now.shards_known:
+        return
     try:
         checked = None if shard is None else now.machine.checked_shard(now.txn, shard)
     except CodecError as error:
@@ -307,7 +329,7 @@ def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
     value: Any = data.hex() if in_hex else shown(data, len(data))
     if now.is_controller and not in_hex:
         with suppress(CodecError):
-            value = plain(loads(data), Wanted())  # a record of the configuration
+            value = plain(loads(data))  # a record of the configuration
     expiry = {"expires_ms": expires_ms} if expires_ms else {}
     return {"version": version, "bytes": len(data), "value": value, **expiry}
 
@@ -317,11 +339,12 @@ def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
 
 def sessions(directory: Path, shard: int | None, client: str, limit: int, **options: Any) -> Iterator[Row]:
     """The heading; for each shard its counters and then its clients' sessions, at most `limit` in all; last {shown,
-    more}. `client` chooses the clients whose number begins with these hex digits. `options` are those of `moment`."""
+    more}, and `unreadable` as in `rows`. `client` chooses the clients whose number begins with these hex digits.
+    `options` are those of `moment`."""
     first, last = (bytes.fromhex(client.ljust(CLIENT_DIGITS, digit)) for digit in "0f")
     with open_peer(directory) as peer, moment(peer, **options) as now:
         yield now.heading()
-        count, more = 0, False
+        count, more, txn = 0, False, Skipping(now.txn)
         for number, record in held(now, shard):
             scope = scope_of(number, record)
             found = counters(now.txn, scope)
@@ -332,7 +355,7 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
                 "sessions": found.sessions,
             }
             # The counters have the key `scope`. A client's key is longer.
-            for key, payload in now.txn.scan(SESSIONS, scope + first, scope + last + b"\0"):
+            for key, payload in txn.scan(SESSIONS, scope + first, scope + last + b"\0"):
                 if len(key) > len(scope) + len(first):
                     continue  # a long reply, which has a row of its own
                 if count == limit:
@@ -340,7 +363,7 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
                     break
                 count += 1
                 yield {"shard": number, "client": key[len(scope) :].hex(), **_session_row(key, payload)}
-        yield {"shown": count, "more": more}
+        yield {"shown": count, "more": more, **_unreadable(txn)}
 
 
 def _session_row(key: bytes, payload: bytes) -> Row:
@@ -362,7 +385,7 @@ def reply_row(body: bytes | int, fields: int = 1) -> Row:
         reply = decode_reply(worded(body), fields)
     except CodecError as error:
         return {"code": "undecodable", "fields": [str(error)], "tick": None}
-    return {"code": reply.code.name, "fields": plain(list(reply.fields), Wanted()), "tick": reply.tick}
+    return {"code": reply.code.name, "fields": plain(list(reply.fields)), "tick": reply.tick}
 
 
 def session_of(txn: ReadTxn, scope: bytes, client: int) -> Session | None:

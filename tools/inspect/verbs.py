@@ -51,8 +51,9 @@ class Verb(NamedTuple):
 
 VERBS = {
     "info": Verb("info:info"),
-    "log": Verb("log:log"),
-    "follow": Verb("log:follow"),
+    "heading": Verb("info:who"),
+    "log": Verb("listing:log"),
+    "follow": Verb("follow:follow"),
     "verify": Verb("verify:verify"),
     "shape": Verb("survey:shape"),
     "survey": Verb("survey:survey"),
@@ -61,7 +62,8 @@ VERBS = {
     "get": Verb("state:get"),
     "scan": Verb("state:scan", complete=True),
     "sessions": Verb("state:sessions", complete=True),
-    "history": Verb("replay:history", complete=True),
+    "history": Verb("history:history", complete=True),
+    "tokens": Verb("history:token_names", over_network=False),
     "replay": Verb("replay:replay", complete=True),
     "export": Verb("export:export_peer", over_network=False),
     "import": Verb("export:restore_peer", over_network=False),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from codecs import utf_8_decode
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -83,3 +84,20 @@ def named(noun: str, numbers: Iterable[int]) -> str:
         return f"{noun} {found[0]}" if found else f"no {noun}"
     parts = [str(number) for number in found] if len(found) == 2 else ranges(found).split(", ")
     return f"{noun}s {', '.join(parts[:-1])} and {parts[-1]}" if len(parts) > 1 else f"{noun}s {parts[0]}"
+
+
+_BARE = re.compile(r"[\w@%+:./{}#-]+")
+
+
+def quoted(data: bytes, longest: int = 64) -> str:
+    """As `shown`, for a key or a value among other words: in a shell's quotes unless it is a single word."""
+    text = shown(data, longest)
+    return text if _BARE.fullmatch(text) else "'" + text.replace("'", "'\\''") + "'"
+
+
+def key_meant(typed: bytes) -> bytes:
+    """The binary key that `shown` turns into this text. If there is none, the text itself."""
+    if re.fullmatch(rb"0x(?:[0-9a-f]{2})+", typed):
+        key = bytes.fromhex(typed[2:].decode())
+        return key if shown(key, len(key)).encode() == typed else typed
+    return typed

@@ -15,7 +15,7 @@ import pytest
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, index_key, write_compaction
 from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.log import LogTail
+from shardkv.tools.inspect.follow import LogTail
 from shardkv.tools.inspect.reader import ask
 from tests.tools.inspect.small_peer import MEMBERS, entry, make_peer
 
@@ -86,8 +86,8 @@ def test_it_ends_on_ctrl_c_with_exit_code_0(peer: Path) -> None:
     finally:
         signal.signal(signal.SIGINT, before)
     assert process.stdout is not None
-    lines = [process.stdout.readline() for _ in range(3)]
-    assert lines[0].startswith("-- following") and " 9 " in lines[1] and " 10 " in lines[2]
+    lines = [process.stdout.readline() for _ in range(5)]
+    assert lines[0].startswith("-- following") and " 9 " in lines[3] and " 10 " in lines[4]
     process.send_signal(signal.SIGINT)
     _, complaints = process.communicate()
     assert (process.returncode, complaints) == (0, "")

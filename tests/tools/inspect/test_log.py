@@ -19,7 +19,8 @@ from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
 from shardkv.tools.cli.inspect.commands import inspect
-from shardkv.tools.inspect.log import BLOCK, diagnostic, redacted
+from shardkv.tools.inspect.describe import diagnostic, redacted
+from shardkv.tools.inspect.listing import BLOCK
 from shardkv.tools.inspect.words import clock
 from tests.tools.inspect.made import NOON_MS, Made, noop
 from tests.tools.inspect.small_peer import damage_record
@@ -48,7 +49,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def run(peer: Path, *options: str) -> str:
-    result = CliRunner().invoke(inspect, ["log", str(peer), *options])
+    result = CliRunner().invoke(inspect, ["log", str(peer), "--shards", str(NSHARDS), *options])
     assert result.exit_code == 0, result.output
     return result.stdout
 
@@ -129,7 +130,9 @@ def test_a_shard_is_that_of_its_keys(peer: Path) -> None:
 def test_the_forms_tell_the_same(peer: Path) -> None:
     everything = rows(peer)
     assert json.loads(run(peer, "--format", "json")) == everything
-    assert [int(line.split()[0]) for line in run(peer).splitlines()] == [row["index"] for row in everything]
+    header, *lines = (line for line in run(peer).splitlines() if not line.startswith("--"))
+    assert header.split()[:2] == ["index", "term"]
+    assert [int(line.split()[0]) for line in lines] == [row["index"] for row in everything for _ in ops(row) or [0]]
     diag = run(peer, "--format", "diag").splitlines()
     assert [int(line.split(", ")[1]) for line in diag] == [row["index"] for row in everything]
     assert json.loads(run(peer, "--format", "json", "--kind", "noop", "--term", "9")) == []
@@ -182,18 +185,18 @@ def test_a_condition_that_is_none_is_a_usage_error(peer: Path, options: list[str
 def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     last = 5 * BLOCK + 3
     peer = Made(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)
-    alone = list(reader.log_lines(peer))
+    alone = list(reader.log_lines(peer, "jsonl"))
     monkeypatch.setattr(reader, "ALONE", 0)
     monkeypatch.setattr(reader.os, "cpu_count", lambda: 3)
-    together = list(reader.log_lines(peer))
+    together = list(reader.log_lines(peer, "jsonl"))
     assert together == alone and sum(len(block["text"].splitlines()) for block in together) == last
     assert together[-1]["through"] == together[-1]["last"] == last
     damage_record(peer, "log", "entries", (2 * BLOCK + 5).to_bytes(8, "big"))
-    told = 0
-    with pytest.raises(reader.Unreadable, match=f"entries/{2 * BLOCK + 5}|checksum"):
-        for block in reader.log_lines(peer):
-            told = block["through"]
-    assert told == 2 * BLOCK, "all before it"
+    told = []
+    with pytest.raises(reader.Unreadable, match=f"entry {2 * BLOCK + 5} cannot be read: its checksum"):
+        for block in reader.log_lines(peer, "jsonl"):
+            told += [json.loads(line)["index"] for line in block["text"].splitlines()]
+    assert told == [index for index in range(1, last + 1) if index != 2 * BLOCK + 5], "all but this one"
 
 
 def test_a_block_of_large_values_comes_in_parts(tmp_path: Path) -> None:

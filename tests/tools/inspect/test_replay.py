@@ -115,10 +115,10 @@ def test_another_past_with_the_same_numbers_is_no_base(past: Past, tmp_path: Pat
 def test_what_is_not_committed_is_refused_unless_asked_for(past: Past, tmp_path: Path) -> None:
     directory = past.write(tmp_path, APPLIED, COMMIT)
     code, rows, err = replay(directory, "--to-index", COMMIT + 1)
-    assert (code, rows) == (3, []) and f"is not committed, the durable commit is {COMMIT}" in err
+    assert (code, rows) == (3, []) and f"is not known to be committed, only those up to {COMMIT} are" in err
     code, (row,), _ = replay(directory, "--to-index", COMMIT + 1, "--uncommitted")
     assert (code, row["committed"]) == (0, False)
-    assert "NOT COMMITTED" in run("replay", directory, "--to-index", COMMIT + 1, "--uncommitted")[1]
+    assert "NOT KNOWN TO BE COMMITTED" in run("replay", directory, "--to-index", COMMIT + 1, "--uncommitted")[1]
     assert replay(directory, "--to-index", "commit")[1][0]["at"] == [2, COMMIT]
     code, _, err = replay(directory, "--to-index", past.last + 1)
     assert code == 3 and f"it ends at {past.last}" in err

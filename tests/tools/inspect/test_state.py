@@ -197,15 +197,15 @@ def test_retries_mismatches_and_the_uncommitted_are_told_apart(tmp_path: Path) -
         (5, "none", "VERSION", False),
     ]
     lines = run("history", directory, "key")[1].splitlines()
-    assert lines[0] == "at index 0, term 0" and "[not committed]" in lines[-2]
-    assert lines[-1].startswith("stored: key: no such key here")
+    assert "refused: the key has version 1  by unknown  [not known to be committed]" in lines[-2]
+    assert lines[-1].startswith("-- now, at index 4 of server-0-0: key: version 1")
 
 
 def test_a_chunk_with_the_key_is_part_of_its_history(tmp_path: Path) -> None:
     shard = shard_of(b"key", 12)
     chunk = InstallChunk(shard, 1, b"", encode_entries([(b"\0key", encode_row(5, b"moved"))]))
     directory = Made(0, [command(2, 2, chunk)], 2).write(tmp_path)
-    told = [row for row in asked("history", directory, "key") if "index" in row]
+    told = [row for row in asked("history", directory, "key", "--shards", 12) if "index" in row]
     assert [(row["command"], row["outcome"]["version_after"]) for row in told] == [("installchunk", 5)]
 
 

@@ -26,8 +26,8 @@ from shardkv.tools.inspect.words import Row
 SECTIONS = {
     "What happened": {
         "verdict": ("verdict_commands:verdict", "Say what is wrong, why, and what to do. DIR alone does the same."),
-        "log": ("peer_commands:log", "Show a peer's log, entry by entry."),
-        "history": ("state_commands:history", "Show what happened to a key."),
+        "log": ("peer_commands:log", "Show a peer's log in words."),
+        "history": ("state_commands:history", "Show who changed a key, and when."),
         "timeline": ("group_commands:timeline", "Show what the peers did, and when."),
     },
     "One peer": {

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
-from datetime import UTC, datetime
+from datetime import UTC, datetime, time
 from pathlib import Path
 from typing import Any, get_args
 
@@ -17,13 +18,17 @@ from shardkv.protocol import Command
 from shardkv.raftlog.types import EntryKind
 from shardkv.tools.cli.common import json_option, put_out, put_table
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, places, progress_bar
+from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.failure import NEGATIVE, warn
+from shardkv.tools.inspect.beside import AtHand
 from shardkv.tools.inspect.reader import ask, is_address, log_lines, peer_info, read_each
-from shardkv.tools.inspect.words import Row, safe
+from shardkv.tools.inspect.table import HEADER, Screen, Table
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
-"""The kinds of entries, and of the commands in them."""
+KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens"]
+"""The kinds of entries, those of the commands in them, and the other words that a line of the log may begin with."""
 FORMS = ("table", "jsonl", "json", "diag")
 
 
@@ -45,15 +50,18 @@ def info(directories: list[Path], as_json: bool) -> None:
     _txnid _readers. Exit code 1 if a record is damaged, if log/ and state/ do not fit together, or if state/ cannot be
     used (without_state says why).
     """
-    found, worst = read_each(peer_info, directories)
-    for peer in found:
-        (put_out if as_json else _print_info)(peer)
+    found, worst = read_each(lambda place: (place, peer_info(place)), directories)
+    for place, peer in found:
+        if as_json:
+            put_out(peer)
+        else:
+            _print_info(place, peer)
         wrong = peer["records_wrong"] or peer["without_state"] or peer.get("recovers", {}).get("contradiction")
         worst = max(worst, NEGATIVE if wrong else 0)
     sys.exit(worst)
 
 
-def _print_info(found: Row) -> None:
+def _print_info(place: Path, found: Row) -> None:
     from rich.table import Table
     from rich.text import Text
 
@@ -61,6 +69,9 @@ def _print_info(found: Row) -> None:
         click.echo(safe(f"{found['name']} would recover {recovers['text']}"))
         if recovers["later_text"]:
             click.echo(safe(f"  {recovers['later_text']}"))
+            peer = AtHand(place)
+            if peer.committed > recovers["snapshot"] + recovers["entries"]:
+                click.echo(f"  the disks at hand show that the entries up to {peer.committed} are committed")
     table = Table(title=None if recovers else found["name"], show_header=False, title_justify="left")
     for key, value in found.items():
         if value is not None and key != "recovers":
@@ -83,8 +94,13 @@ def _info_lines(key: str, value: Any) -> list[str]:
 # --- log -------------------------------------------------------------------------------------------------------------
 
 
+class _TimeOfDay(int):
+    """Milliseconds since midnight."""
+
+
 class _Time(click.ParamType[int]):
-    """A time in ISO 8601 (UTC if it names no zone) or in seconds since 1970. It becomes ms since 1970."""
+    """A time in ISO 8601 (UTC if it names no zone) or in seconds since 1970. It becomes ms since 1970. A time of day
+    (UTC) becomes a `_TimeOfDay`."""
 
     name = "time"
 
@@ -95,41 +111,52 @@ class _Time(click.ParamType[int]):
         except (ValueError, OverflowError):
             pass
         try:
+            if re.fullmatch(r"\d\d:[\d:.]+", value):
+                moment = datetime.combine(datetime.fromtimestamp(0, UTC), time.fromisoformat(value), UTC)
+                return _TimeOfDay(round(moment.timestamp() * 1000))
             moment = datetime.fromisoformat(value)
         except ValueError:
-            self.fail(f"{value!r} is neither ISO 8601 (2026-01-31T12:00:00) nor seconds since 1970", param, ctx)
+            self.fail(f"{value!r} is not ISO 8601 (2026-01-31T12:00:00), 12:00:00 or seconds since 1970", param, ctx)
         return round((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
 
 
-def _session(context: click.Context, parameter: click.Parameter, value: str | None) -> list[int] | None:
+def _session(context: click.Context, parameter: click.Parameter, value: str | None) -> Row:
+    """The conditions of `listing.Wanted` on a session."""
     if value is None:
-        return None
-    client, _, seq = value.partition("#")
+        return {}
+    client, seq = as_shown(value)
     try:
-        return [int(client, 16), *([int(seq)] if seq else [])]
+        found: Row = {"session": [int(client, 16), *([int(seq)] if seq else [])]}
     except ValueError as error:
         raise click.BadParameter(f"{value!r} is not CLIENT or CLIENT#SEQ, with the client in hex") from error
+    return found | ({"client": client} if len(client) < CLIENT_DIGITS else {})
 
 
 @click.command()
 @DIRECTORY
-@click.option("--from", "first", default=0, type=click.IntRange(0), help="From this index on.")
+@click.option("--from", "first", default=0, type=Index(0), help="From this index on.")
 @FIRST
-@click.option("--to", "last", type=click.IntRange(0), help="Up to this index.")
+@click.option("--to", "last", type=Index(0), help="Up to this index.")
 @click.option("--last", "--tail", "tail", type=click.IntRange(0), metavar="N", help="Only the last N entries.")
 @click.option("--limit", type=click.IntRange(1), metavar="N", help="Only the first N entries.")
-@click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with a command of this kind.")
+@click.option("--kind", type=click.Choice(KINDS), help="Only entries of this kind, or with an operation of this kind.")
 @click.option("--term", type=click.IntRange(0), help="Only of this term.")
-@click.option("--since", "since_ms", type=_Time(), help="Not before this time: ISO 8601 or seconds since 1970.")
+@click.option(
+    "--since", "since_ms", type=_Time(), help="Not before this time: ISO 8601, a time of day, or seconds since 1970."
+)
 @click.option("--until", "until_ms", type=_Time(), help="Not after this time.")
 @click.option("--key", help="Only with an operation on this key.")
 @SHARD
-@click.option("--session", callback=_session, help="Only with an operation of this client (hex), or CLIENT#SEQ.")
+@click.option(
+    "--session", callback=_session, help="Only with an operation of this client (its first hex digits), or CLIENT#SEQ."
+)
 @click.option(
     "--machine",
     metavar="MODULE:CLASS",
     help="For a state machine of your own: its `describe(command)` shows the commands.",
 )
+@click.option("--outcomes", is_flag=True, help="Also show what each operation did, by applying the log again.")
+@SHARDS
 @HEX
 @click.option("--raw", is_flag=True, help="Show the data of the entries in hex, not decoded.")
 @click.option("--redact", is_flag=True, help="Show a salted hash instead of each key and value.")
@@ -139,30 +166,42 @@ def _session(context: click.Context, parameter: click.Parameter, value: str | No
 def log(
     directory: Path, key: str | None, in_hex: bool, redact: bool, count: bool, form: str, as_json: bool, **rest: Any
 ) -> None:
-    """Show a peer's log, entry by entry.
+    """Show a peer's log in words, one operation a line.
 
-    Only entries that meet all the given conditions are shown. --last and --limit count these. Times are UTC.
+    Only entries that meet all the given conditions are shown. --last and --limit count these. Keys, clients, times and
+    the first word of a line can be given as they are shown. Times are UTC, and a time of day is one of the day on which
+    the log ends. Lines are cut to fit a terminal, but not in a pipe.
+
+    An operation in the log may have been refused: --outcomes shows that. Damaged entries are left out, and the exit code
+    is then 1.
 
     \b
-    Examples: shardkv inspect log shardkv-data/server-1-0 --last 20
+    Examples: shardkv inspect log shardkv-data/server-1-0 --last 20 --outcomes
               shardkv inspect log shardkv-data/server-1-0 --from 100 --to 120
               shardkv inspect log shardkv-data/server-1-0 --key color --since 2026-01-31T12:00:00
-    --json: one object per line: peer index term kind time_ms bytes and operations [{client seq command shard key
-    ...}] | leader boot | voters learners level | data (with --raw). With --count: one object {kind: number}.
+    --json: one object per line: peer index term kind time_ms bytes and operations [{client seq token command shard key
+    ... text outcome}] | leader boot text | voters learners level text | data (with --raw). outcome is as of `history`.
+    With --count: one object {kind: number}.
     --format diag: each record in CBOR's diagnostic notation: [term, index, kind, version, time_ms, data].
     """
     if redact and (in_hex or rest["raw"] or form == "diag"):
         raise click.UsageError("--redact does not go with --hex, --raw and --format diag")
     if rest["machine"] is not None and (is_address(directory) or ":" not in rest["machine"]):
         raise click.UsageError("--machine is MODULE:CLASS, and needs the peer's directory")
-    wanted = {"key": None if key is None else key_hex(key, in_hex), "in_hex": in_hex, **log_options(rest)}
+    if rest["outcomes"] and (redact or count or rest["raw"] or rest["machine"] or form == "diag"):
+        raise click.UsageError("--outcomes does not go with --redact, --count, --raw, --machine and --format diag")
+    peer = AtHand(directory)
+    wanted = {"key": None if key is None else key_hex(key, in_hex), "in_hex": in_hex, **_conditions(peer, rest)}
     wanted["salt"] = os.urandom(16).hex() if redact else None
     form = "jsonl" if as_json and form == "table" else form
     counts: Counter[str] = Counter()
     shown = sys.stdout.isatty() and not count  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
-        blocks = log_lines(directory, "count" if count else form, **wanted)
-        _write((_counted(block, counts, progress) for block in blocks), "count" if count else form)
+        blocks = _counted(log_lines(directory, "count" if count else form, **wanted), counts, progress)
+        if form == "table" and not count:
+            _write(_table(blocks, peer, Screen(whole=in_hex or rest["raw"])), form)
+        else:
+            _write((block["text"] for block in blocks), "count" if count else form)
     if count and form in ("json", "jsonl"):
         put_out(counts)
     elif count:
@@ -171,10 +210,41 @@ def log(
         warn("the log has no such entry")
 
 
-def _counted(block: Row, counts: Counter[str], progress: Callable[[int, int], None]) -> str:
-    counts.update(block["counts"])
-    progress(block["through"] - block["first"] + 1, block["last"] - block["first"] + 1)
-    return str(block["text"])
+def _conditions(peer: AtHand, options: Row) -> Row:
+    """The options for the reader. Those that a running peer of 0.2.0 does not know are there only if they are used."""
+    found = log_options(options)
+    found |= found.pop("session")
+    newer = {
+        "outcomes": found.pop("outcomes"),
+        "shards": peer.options(found.pop("shards"))["shards"],
+        "of_day": [name for name in ("since_ms", "until_ms") if isinstance(found[name], _TimeOfDay)],
+    }
+    return found | {name: value for name, value in newer.items() if value}
+
+
+def _counted(blocks: Iterable[Row], counts: Counter[str], progress: Callable[[int, int], None]) -> Iterator[Row]:
+    for block in blocks:
+        counts.update(block["counts"])
+        progress(block["through"] - block["first"] + 1, block["last"] - block["first"] + 1)
+        yield block
+
+
+def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]:
+    """The heading, the lines, and which of them may not be committed."""
+    last, begun = 0, False
+    for block in blocks:
+        if block["text"] and not begun:
+            begun = True
+            yield "\n".join(block.get("heading", ()))
+        last = block.get("shown", 0) or last
+        yield screen.text(block["text"])
+    if not begun and peer.head is not None and (base := peer.head["base"][1]):
+        yield f"-- entries up to {base} may be compacted"
+    if peer.head is not None and last > peer.stored_commit and last > peer.committed:
+        if peer.rest_is_lost:
+            yield f"-- the entries after {peer.committed} were never committed: the group has gone on without them"
+        else:
+            yield f"-- the disks at hand do not show that the entries after {peer.committed} are committed"
 
 
 def _write(blocks: Iterable[str], form: str) -> None:
@@ -201,18 +271,17 @@ def _write(blocks: Iterable[str], form: str) -> None:
 
 @click.command()
 @DIRECTORY
-@click.option("--from", "first", type=click.IntRange(0), help="Begin with this index.  [default: only new entries]")
+@click.option("--from", "first", type=Index(0), help="Begin with this index.  [default: only new entries]")
 @json_option
 def follow(directory: Path, first: int | None, as_json: bool) -> None:
     """Show new entries of a running peer's log, until Ctrl-C. An entry that replaces another one is marked with ~.
 
     \b
     Example: shardkv inspect follow shardkv-data/server-1-0
-    --json: one object per line, as of `log`, with again; or event (following truncated compacted stopped started),
-    from, to.
+    --json: one object per line, as of `log`, with again; or event (following truncated compacted unreadable stopped
+    started), from, to.
     """
-    from shardkv.tools.inspect.log import entry_line
-
+    table, screen = Table(), Screen()
     try:
         for row in ask("follow", directory, first=first):
             if row.get("event") == "idle":
@@ -221,7 +290,9 @@ def follow(directory: Path, first: int | None, as_json: bool) -> None:
                 put_out(row)
             elif "event" in row:
                 click.echo("-- " + " ".join(f"{k} {v}" if k != "event" else v for k, v in row.items()))
+                if row["event"] == "following":
+                    click.echo(HEADER)
             else:
-                click.echo(("~" if row.pop("again") else " ") + entry_line(row))
+                click.echo(screen.text(table.lines(row, "~" if row["again"] else " ")))
     except KeyboardInterrupt:
         sys.exit(0)

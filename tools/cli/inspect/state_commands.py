@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +15,12 @@ from shardkv.config import MAX_SHARDS
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.failure import NEGATIVE
+from shardkv.tools.failure import NEGATIVE, fail
+from shardkv.tools.inspect.beside import AtHand
+from shardkv.tools.inspect.key_history import KeyHistory, Question, key_history
 from shardkv.tools.inspect.reader import ask
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock
+from shardkv.tools.inspect.table import HEADER, Screen, Table
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, counted, safe
 from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
@@ -24,7 +29,7 @@ SHORT = 64
 SHARDS = click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
-    help="The cluster's number of shards, if the state does not say it yet.",
+    help="The cluster's number of shards, if nothing at hand says it.",
 )
 THROUGH_LOG = click.option(
     "--through-log", is_flag=True, help="Apply the committed rest of the log, in memory. Nothing is written."
@@ -38,14 +43,51 @@ EXPORT = click.option(
 )
 
 
+class Index(click.IntRange):
+    """An index. It may be given as a position, TERM:INDEX."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See `click.ParamType`."""
+        index: Any = _without_term(value) if isinstance(value, str) else value
+        return super().convert(index, param, ctx)
+
+
+def _without_term(position: str) -> str:
+    return re.sub(r"^\d+:", "", position)
+
+
+def as_shown(session: str) -> tuple[str, str]:
+    """The client and the sequence number in a session as the log shows it, such as [27077d#1]."""
+    client, _, seq = session.strip("[]").lower().partition("#")
+    return client, seq
+
+
+def _asked(verb: str, directory: Path, shards: int | None, **options: Any) -> Iterable[Row]:
+    """The answer about a state, with what the peers beside it know."""
+    known = AtHand(directory).options(shards, through_log=options.get("through_log", True))
+    return ask(verb, directory, **options, **known)
+
+
+def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
+    """As `show`. Ends the program if the answer has left out damaged records."""
+    for row in rows:
+        show([row], as_json, text)
+        if wrong := row.get("unreadable"):
+            fail(f"{counted(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}", NEGATIVE)
+
+
 def at_line(row: Row) -> str:
-    """The first line of an answer: which state it shows."""
+    """The beginning of an answer: which state it shows."""
     if row["at"] is None:
         return "the present state"
     (term, index), stored = row["at"], row["stored"]
-    if not row["through_log"]:
-        return f"at index {index}, term {term}"
-    return f"at index {index}, term {term}: the stored state of index {stored[1]}, and the log up to its commit"
+    text, later = f"at index {index}, term {term}", (row.get("last") or 0) - index
+    if row["through_log"]:
+        text += f": the stored state of index {stored[1]}, and the log up to its commit"
+    if later > 0:
+        why = "not known to be committed" if row["through_log"] else "--through-log applies those that are committed"
+        text += f"\nwithout the log's {counted(later, 'later entry', 'later entries')}: {why}"
+    return text
 
 
 def _short(value: Any) -> str:
@@ -67,20 +109,22 @@ def get(directory: Path, key: str, in_hex: bool, as_json: bool, **options: Any) 
     """Show a key in a peer's state: value, version, shard, and whether this group serves the shard.
 
     The state on disk is older than the log, because it is written from time to time. --through-log also applies the
-    rest of what is committed, as a restarted peer does.
+    rest of what is committed, as the disks of this peer and of those beside it show.
 
     \b
     Example: shardkv inspect get shardkv-data/server-1-0 greeting --through-log
-    --json: one object: peer at [term, index] through_log stored [term, index] key shard state num gid found version
-    bytes value. If it is not found: version 0, value null. gid: the group that its shard was given to.
+    --json: one object: peer at [term, index] through_log stored [term, index] last (of the log) key shard state num gid
+    found version bytes value. If it is not found: version 0, value null. gid: the group that its shard was given to.
     """
-    answer = ask("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
+    answer = _asked("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
     show(answer, as_json, lambda row: f"{at_line(row)}\n{key_text(row)}")
 
 
 def key_line(row: Row) -> str:
     """A key without its value."""
     where = f"shard {row['shard']}, {row['state']} at num {row['num']}"
+    if row["shard"] is None:
+        where = "this state has no shard"
     if row["gid"] is not None:
         where += f", given to group {row['gid']}"
     if not row["found"]:
@@ -115,11 +159,12 @@ def scan(
     \b
     Example: shardkv inspect scan shardkv-data/server-1-0 --prefix user/ --limit 20
     --json: one object per line: first peer at through_log stored, as of `get`; then the rows: key shard state version
-    bytes value; last shown next: the first key (hex) that the limit left out, or null.
+    bytes value; last shown next: the first key (hex) that the limit left out, or null; and unreadable if
+    damaged rows were left out. The exit code is then 1.
     """
     options |= {"prefix": key_hex(prefix, in_hex), "start": key_hex(start, in_hex)}
     options["stop"] = None if stop is None else key_hex(stop, in_hex)
-    show(ask("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
+    _show_all(_asked("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
 
 
 def row_line(row: Row, complete: bool) -> str:
@@ -137,9 +182,10 @@ def row_line(row: Row, complete: bool) -> str:
 
 
 def _client(context: click.Context, parameter: click.Parameter, value: str) -> str:
-    if len(value) > CLIENT_DIGITS or not set(value.lower()) <= set("0123456789abcdef"):
+    value = as_shown(value)[0]
+    if len(value) > CLIENT_DIGITS or not set(value) <= set("0123456789abcdef"):
         raise click.BadParameter(f"a client has up to {CLIENT_DIGITS} hex digits, as `inspect log` shows it")
-    return value.lower()
+    return value
 
 
 @click.command()
@@ -157,9 +203,9 @@ def sessions(directory: Path, as_json: bool, **options: Any) -> None:
     Example: shardkv inspect sessions shardkv-data/server-1-0 --shard 3
     --json: one object per line: first peer at through_log stored, as of `get`; then for each shard: shard state num
     gid tick horizon sessions, followed by its sessions: shard client last_tick acked_below horizon replies
-    [{seq code fields tick}]; last shown more.
+    [{seq code fields tick}]; last shown more, and unreadable as of `scan`.
     """
-    show(ask("sessions", directory, **options), as_json, _session_line)
+    _show_all(_asked("sessions", directory, **options), as_json, _session_line)
 
 
 def _session_line(row: Row) -> str:
@@ -178,16 +224,11 @@ def _session_line(row: Row) -> str:
 
 
 def _reply_text(reply: Row) -> str:
-    text = " ".join([reply["code"], *map(str, reply["fields"])])
+    text = safe(" ".join([reply["code"], *map(str, reply["fields"])]))
     return text if reply["tick"] is None else f"{text} (tick {reply['tick']})"
 
 
 # --- history ---------------------------------------------------------------------------------------------------------
-
-_NOT_FIELDS = frozenset(
-    ("index", "term", "time_ms", "committed", "applied", "client", "seq", "command", "shard", "key", "outcome")
-)
-"""The keys of an operation that are not fields of its command, or are the same in each line."""
 
 
 @click.command()
@@ -198,56 +239,58 @@ _NOT_FIELDS = frozenset(
 @SHARDS
 @json_option
 def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards: int | None, as_json: bool) -> None:
-    """Show what happened to a key: all log entries for it, what each of them did, and the stored value.
+    """Show who changed a key, and when: each operation on it, what it did, and the moves of its shard.
 
-    It also shows the moves of the key's shard. What an entry did is found by applying the log from its beginning, or
-    from the state in --export. If the beginning is compacted and there is no export, this is only known for the
-    entries after the stored state, and for those whose reply a session remembers. For entries that are not
-    committed, it shows what they would do.
+    DIR is the directory of a cluster or of one peer. In a cluster, the key is followed from group to group. What an
+    operation did is found by applying the log, and the exports that the peer has kept, or the one in --export. The last
+    lines say what is not known. If damage is the reason, the exit code is 1. For an entry that is not known to be
+    committed, it shows what the entry would do.
 
     \b
-    Example: shardkv inspect history shardkv-data/server-1-0 greeting
+    Example: shardkv inspect history shardkv-data greeting
     --json: one object per line: first peer at through_log stored, as of `get`, key shard first last commit start (the
-    state that the log was applied to); then for each operation: index term time_ms committed applied client seq
-    command and its fields, outcome: null if it is not known, or effect (applied none duplicate refused, null if not
-    known) code fields tick version_after told_by (replay session); last present: as of `get`.
+    state that the log was applied to), in a cluster of the peer that has the key now; then for each operation: peer
+    index term operation (its number in the entry) time_ms committed fate (whether it is committed: yes no unknown)
+    applied client seq token (from level 3 on) by (the token in words) command and its fields, text, outcome: null if it is
+    not known, or effect (applied none duplicate refused, null if not known) code fields tick version_after told_by
+    (replay session) text; last: present (the stored key) and now (after the committed log), both as of `get`, limits
+    [text] damaged.
     """
-    options = {"key": key_hex(key, in_hex), "export": _path(export), "shards": shards, "in_hex": in_hex}
-    show((with_old_keys("history", row) for row in ask("history", directory, **options)), as_json, _history_line)
+    found = key_history(directory, Question(bytes.fromhex(key_hex(key, in_hex)), in_hex, export, shards))
+    if as_json:
+        show((with_old_keys("history", row) for row in found.rows()), as_json, str)
+    else:
+        screen = Screen(whole=in_hex)
+        for lines in _history_lines(found):
+            click.echo(screen.text(lines))
+    sys.exit(NEGATIVE if found.damaged else 0)
+
+
+def _history_lines(found: KeyHistory) -> Iterable[str]:
+    yield f"-- {found.head['key']}, shard {found.head['shard']}"
+    yield HEADER if found.operations else "-- no operation on it was found"
+    table, peer = Table(), None
+    for row in found.operations:
+        if row["peer"] != peer:
+            peer = row["peer"]
+            yield f"-- in the log of {peer}"
+        yield table.lines({**row, "operations": [{name: value for name, value in row.items() if name != "shard"}]})
+    if found.now is None:
+        yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
+    else:
+        yield f"-- now, at index {found.now['at'][1]} of {found.now['peer']}: {key_line(found.now)}"
+    yield from (safe(f"-- not known: {limit}") for limit in found.limits)
 
 
 def _path(path: Path | None) -> str | None:
     return None if path is None else str(path)
 
 
-def _history_line(row: Row) -> str:
-    if "at" in row:
-        entries = f"entries {row['first']}..{row['last']}, committed up to {row['commit']}"
-        return f"{at_line(row)}\n{row['key']}, shard {row['shard']}: {entries}, applied to {row['start']}"
-    if "present" in row:
-        return f"stored: {key_line(row['present'])}"
-    client = f" [{row['client'][:6]}#{row['seq']}]" if "client" in row else ""
-    shown = {name: value for name, value in row.items() if name not in _NOT_FIELDS and value is not None}
-    fields = " ".join(f"{name}={_short(value)}" for name, value in shown.items())
-    where = "" if row["committed"] else " [not committed]"
-    head = f"{row['index']:>8} {row['term']:>5}  {clock(row['time_ms'])}  {row['command']}{client} {fields}"
-    return f"{head}{where} -> {_outcome_text(row['outcome'])}"
-
-
-def _outcome_text(outcome: Row | None) -> str:
-    if outcome is None:
-        return "not known"
-    text = _reply_text(outcome)
-    if outcome["told_by"] == "session":
-        return f"{text}, as its session remembers"
-    version = "" if outcome["version_after"] is None else f", then version {outcome['version_after']}"
-    return f"{outcome['effect']}: {text}{version}"
-
-
 # --- replay ----------------------------------------------------------------------------------------------------------
 
 
 def _index(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    value = _without_term(value)
     if value not in ("applied", "commit") and not (value.isascii() and value.isdecimal() and len(value) < 20):
         raise click.BadParameter("give an index, or one of the words applied and commit")
     return value
@@ -257,7 +300,7 @@ def _index(context: click.Context, parameter: click.Parameter, value: str) -> st
 @DIRECTORY
 @click.option("--to-index", "to", required=True, callback=_index, help="An index, or: applied, commit.")
 @EXPORT
-@click.option("--uncommitted", is_flag=True, help="Allow an index after the durable commit.")
+@click.option("--uncommitted", is_flag=True, help="Allow an index that is not known to be committed.")
 @click.option("--key", help="Also show this key, as `get`.")
 @click.option("--scan", "scanned", is_flag=True, help="Also show the rows, as `scan`.")
 @click.option("--prefix", default="", help="With --scan: only keys that begin with this.")
@@ -290,8 +333,8 @@ def replay(
     """
     options["key"] = None if key is None else key_hex(key, in_hex)
     options["prefix"] = key_hex(prefix, in_hex) if scanned else None
-    summary, *rows = ask("replay", directory, export=_path(export), in_hex=in_hex, **options)
-    show([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
+    summary, *rows = _asked("replay", directory, export=_path(export), in_hex=in_hex, **options)
+    _show_all([with_old_keys("replay", summary), *rows], as_json, lambda row: _replay_text(row, in_hex))
     sys.exit(NEGATIVE if summary["findings"] else 0)
 
 
@@ -299,7 +342,7 @@ def _replay_text(row: Row, complete: bool) -> str:
     if "findings" not in row:
         return key_text(row) if "found" in row else row_line(row, complete)
     term, index = row["at"]
-    sure = "" if row["committed"] else ", NOT COMMITTED: it may never take effect"
+    sure = "" if row["committed"] else ", NOT KNOWN TO BE COMMITTED: it may never take effect"
     lines = [f"at index {index}, term {term}: {row['entries']} entries applied to {row['start']}{sure}"]
     lines.append(
         f"state hash {row['state_hash']}, {row['rows']} rows of {row['size']} bytes, {row['sessions']} sessions"

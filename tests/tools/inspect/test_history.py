@@ -1,0 +1,143 @@
+"""`inspect history`: across moves and exports, with all peers at hand, and where its knowledge ends."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+from shardkv import protocol as p
+from shardkv.ctrler.config_store import pack_grants
+from shardkv.peer.tokens import Grant
+from shardkv.raftlog.machine import encode_operations, plain
+from shardkv.raftlog.net.access import Role, token_id
+from shardkv.raftlog.types import Entry
+from shardkv.tools.inspect.export import export_peer
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.made import NOON_MS, Made, command, noop
+from tests.tools.inspect.played_peer import Past, make_past
+
+NEW = p.summary_without_source
+
+
+def told(*arguments: object, code: int = 0) -> tuple[list[dict[str, Any]], dict[str, Any]]:
+    found, out, err = run("history", *arguments, "--json")
+    assert (found, err) == (code, "")
+    _, *rows, end = map(json.loads, out.splitlines())
+    return rows, end
+
+
+def log(*commands: p.Command, from_ms: int = NOON_MS) -> list[Entry]:
+    return [noop(2, 2, 0), *(command(3 + n, 2, one, time_ms=from_ms + 100 * n) for n, one in enumerate(commands))]
+
+
+def test_a_key_is_followed_from_group_to_group_whatever_the_clocks_say(tmp_path: Path) -> None:
+    """The shard goes from group 2 to group 1, whose clock is an hour behind, and back."""
+    there = [p.Install(0, 1, NEW(1)), p.Put(b"k", b"1"), p.Delete(b"k"), *[p.Freeze(0, 2, 1, ())] * 2]
+    back = [p.Install(0, 3, NEW(3)), p.Put(b"k", b"3")]
+    between = [p.Install(0, 2, NEW(2)), p.Put(b"k", b"2"), p.Freeze(0, 3, 2, ())]
+    for peer in range(2):
+        Made(peer, log(*there, *back), 9, gid=2).write(tmp_path)
+        Made(peer, log(*between, from_ms=NOON_MS - 3_600_000), 5).write(tmp_path)
+    rows, end = told(tmp_path, "k", "--shards", 1)
+    assert " ".join(row["peer"][7] + row["command"] for row in rows) == (
+        "2install 2put 2delete 2freeze 1install 1put 1freeze 2install 2put"
+    )
+    assert (end["now"]["peer"], end["now"]["value"]) == ("server-2-0", "3")
+    assert end["limits"] == ["no controller at hand has a configuration, so other groups may have had the shard too"]
+
+
+def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
+    from tests.tools.inspect.test_config_history import FIRST, in_force, posted
+
+    Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
+    Made(0, log(), 2, gid=9).write(tmp_path)
+    (limit,) = told(tmp_path, "k")[1]["limits"]
+    assert (
+        limit == f"group {FIRST.shards[FIRST.shard_of('k')]} has had the shard, and none of its peers can be read here"
+    )
+
+
+def test_the_other_peers_decide_what_is_committed(tmp_path: Path) -> None:
+    entries = log(p.Put(b"k", b"acknowledged"))
+    directory = Made(0, entries, 2, gid=0).write(tmp_path)
+    assert [row["fate"] for row in told(directory, "k")[0]] == ["unknown"]
+    other = Made(1, entries, 2, gid=0).write(tmp_path)
+    rows, end = told(directory, "k")
+    assert (rows[0]["fate"], rows[0]["committed"], end["now"]["value"]) == ("yes", True, "acknowledged")
+    assert run("get", directory, "k", "--through-log")[1].endswith("acknowledged\n")
+    assert run("replay", directory, "--to-index", "commit")[1].startswith("at index 3,")
+    assert "do not show" not in run("log", directory)[1] and "up to 3 are committed" in run("info", directory)[1]
+    shutil.rmtree(other)
+    Made(1, [entries[0], noop(3, 3, 1)], 3, gid=0).write(tmp_path)
+    assert all("[never committed]" in run("history", place, "k")[1] for place in (directory, tmp_path))
+    assert "after 2 were never committed" in run("log", directory)[1]
+
+
+def test_peers_that_have_committed_different_writes_are_named(tmp_path: Path) -> None:
+    for peer, key in enumerate((b"k", b"other")):
+        Made(peer, log(p.Put(key, b"1")), 3, gid=0).write(tmp_path)
+    (limit,) = told(tmp_path, "k", code=1)[1]["limits"]
+    assert limit.startswith("server-0-0 and server-0-1 have committed different things at index 3")
+
+
+def test_the_token_that_wrote_is_named_also_after_it_was_withdrawn(tmp_path: Path) -> None:
+    grant = Grant("shop", bytes(32), Role.WRITE, 0)
+    operations = [plain(p.encode_command(p.Put(b"k", b"v"))) for _ in range(3)]
+    operations[1].token, operations[2].token = b"admin", token_id(grant.verifier)
+    entries = [*log(p.Install(0, 1, NEW(1))), command(4, 2)._replace(data=encode_operations(operations))]
+    directory = Made(0, entries, 4).write(tmp_path)
+    authors = [(row.get("token"), row["by"]) for row in told(directory, "k", "--shards", 1)[0][1:]]
+    number = token_id(grant.verifier).hex()
+    assert authors == [(None, "unknown"), ("admin", "the operator"), (number, f"a token with the id {number}")]
+    Made(0, log(p.Put(b"tokens", pack_grants([grant])), p.Put(b"tokens", pack_grants([]))), 4, gid=0).write(tmp_path)
+    assert "version 3  by token shop" in run("history", tmp_path, "k", "--shards", 1)[1]
+
+
+def test_only_the_key_that_expires_has_an_expiry(tmp_path: Path) -> None:
+    def brief(key: bytes) -> p.Transact:
+        return p.Transact((), (p.SetStep(key, b"x", 50),))
+
+    steps = [p.Put(b"order", b"paid"), p.Delete(b"order"), brief(b"cache"), p.Expire(), brief(b"late"), brief(b"other")]
+    directory = Made(0, log(*steps, p.Expire()), 9, gid=0).write(tmp_path)
+    found = {key: [row["command"] for row in told(directory, key)[0]] for key in ("order", "cache", "late")}
+    assert found == {"order": ["put", "delete"], "cache": ["transact", "expire"], "late": ["transact", "expire"]}
+
+
+def with_exports(past: Past, folder: Path) -> Path:
+    """A peer that has compacted its log twice, each time after an export."""
+    directory = past.write(folder, 26, past.last, compact=22)
+    (directory / "exports").mkdir()
+    for applied, base in ((10, 0), (22, 10)):
+        then = Past(past.entries[: applied + 1], past.rows, past.sessions)
+        source = then.write(folder.parent / f"at-{applied}", applied, applied + 1, compact=base)
+        export_peer(source, directory / "exports" / f"export-{applied:020}.skv")
+    return directory
+
+
+def test_kept_exports_give_the_whole_history_once(tmp_path: Path) -> None:
+    past = make_past(1)
+    whole, _ = told(past.write(tmp_path / "whole", 26, past.last), "a")
+    directory = with_exports(past, tmp_path / "kept")
+    rows, end = told(directory, "a")
+    assert rows == whole and end["limits"] == []
+    assert "not known" not in run("log", directory, "--outcomes")[1]
+    first, second = sorted((directory / "exports").iterdir())
+    second.write_bytes(second.read_bytes()[:-9])
+    rows, end = told(directory, "a", code=1)
+    assert "cannot be read" in end["limits"][0] and "entries 12..22 are compacted" in end["limits"][1]
+    assert [row["index"] for row in rows] == [row["index"] for row in whole if not 12 <= row["index"] <= 22]
+    first.unlink(), second.unlink()
+    assert told(directory, "a")[1]["limits"] == [
+        "entries 1..22 are compacted, and no export has them",
+        "for entries 23..26 the state before them is gone: most outcomes and all expiries are not known",
+    ]
+
+
+def test_what_one_peer_has_compacted_another_one_tells(tmp_path: Path) -> None:
+    past = make_past(1)
+    past.write(tmp_path, 26, past.last, compact=22)
+    whole, _ = told(past.write(tmp_path, 26, past.last, peer=1), "a")
+    rows, end = told(tmp_path, "a")
+    assert [{**row, "peer": ""} for row in rows] == [{**row, "peer": ""} for row in whole] and len(end["limits"]) == 1

@@ -1,0 +1,100 @@
+"""Entries as a table for people: one operation a line, with a line for the date wherever the day changes.
+
+The process that reads makes the lines (`Table`). A tab in them separates the words of an operation from what follows
+them. The process that prints replaces it, and makes the lines fit its terminal (`Screen`).
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+
+from shardkv.tools.inspect.words import Row, clock, safe
+
+HEADER = "  index term time (UTC)   operation"
+CLIENT_SHOWN = 6
+"""How many hex digits of a client's number are shown."""
+WORDS_LEAST = 40
+"""So many columns of a line are never cut off in favour of what follows the words."""
+
+_FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
+_DATE = re.compile(r"^-- (\d{4}-\d\d-\d\d)\n", re.MULTILINE)
+
+
+class Table:
+    """Makes the lines. It remembers the day."""
+
+    def __init__(self) -> None:
+        self._day = ""
+
+    def lines(self, row: Row, mark: str = " ") -> str:
+        """An object of `inspect log --json` as one or more lines. `mark` is the first character of each."""
+        day, _, time = clock(row["time_ms"]).partition(" ")
+        head = f"{mark}{row['index']:>6} {row['term']:>4} {time or '-':<12} "
+        if operations := row.get("operations"):
+            text = "\n".join([head + operation_text(operation) for operation in operations])
+        else:
+            text = head + (row.get("text") or f"{row['kind']} {row.get('data', '')}")
+        if time and day != self._day:
+            self._day = day
+            return f"-- {day}\n{text}"
+        return text
+
+
+def operation_text(operation: Row) -> str:
+    """An operation in words. After a tab: its outcome and its author if they were asked for, its shard and its session."""
+    after = []
+    if "outcome" in operation:
+        outcome = operation["outcome"]
+        after.append(f"-> {'outcome not known' if outcome is None else outcome.get('text', outcome['code'])}")
+    if "by" in operation:
+        after.append(safe(f"by {operation['by']}"))
+    if operation.get("fate") in _FATES:
+        after.append(_FATES[operation["fate"]])
+    if "shard" in operation:
+        after.append(f"shard {operation['shard']}")
+    if "client" in operation:
+        after.append(f"[{operation['client'][:CLIENT_SHOWN]}#{operation['seq']}]")
+    words = operation.get("text") or _fields(operation)
+    return f"{words}\t{'  '.join(after)}" if after else words
+
+
+def _fields(operation: Row) -> str:
+    """For a running peer of 0.2.0, which sends no words."""
+    fields = (f"{name}={operation[name]}" for name in ("key", "value", "version", "num") if operation.get(name))
+    return safe(" ".join([str(operation["command"]), *fields]))
+
+
+class Screen:
+    """Prepares lines for standard output. Only a terminal gets them cut, and not if they must stay `whole`."""
+
+    def __init__(self, *, whole: bool = False) -> None:
+        self._width = shutil.get_terminal_size().columns if sys.stdout.isatty() and not whole else None
+        self._day = ""
+
+    def text(self, lines: str) -> str:
+        """Lines of a `Table`, without a date that was shown already."""
+        lines = _DATE.sub(self._once, lines)
+        if self._width is None:
+            return lines.replace("\t", "  ")
+        return "\n".join([fitted(line, self._width) for line in lines.split("\n")])
+
+    def _once(self, date: re.Match[str]) -> str:
+        before, self._day = self._day, date[1]
+        return "" if before == self._day else date[0]
+
+
+def fitted(line: str, width: int) -> str:
+    """A line with at most `width` columns. The words of its operation are cut first. Notes stay whole."""
+    from rich.cells import cell_len, set_cell_size
+
+    def cut(text: str, room: int) -> str:
+        return text if cell_len(text) <= room else set_cell_size(text, max(room - 3, 0)) + "..."
+
+    if line.startswith("--"):
+        return line
+    words, _, after = line.partition("\t")
+    if not after:
+        return cut(words, width)
+    return cut(f"{cut(words, max(width - cell_len(after) - 2, WORDS_LEAST))}  {after}", width)

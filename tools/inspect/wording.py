@@ -1,0 +1,306 @@
+"""Log entries in words. `Narrator.lines` is the one function for it: the log, the history and the pages all use it.
+
+The first word of a line is a kind that `inspect log --kind` takes. A command that has no words here is shown with its
+name and its fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+
+from shardkv.config import NOBODY, ShardConfig
+from shardkv.protocol import (
+    KEEP_TTL,
+    AddStep,
+    AppendStep,
+    Check,
+    Command,
+    Delete,
+    DeleteShard,
+    DeleteStep,
+    Expire,
+    ExpireStep,
+    Freeze,
+    GetStep,
+    Install,
+    InstallChunk,
+    Keep,
+    Put,
+    Revoke,
+    SetStep,
+    Step,
+    Transact,
+    decode_command,
+    decode_entries,
+)
+from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
+from shardkv.raftlog.machine import decode_operations
+from shardkv.raftlog.types import Entry, EntryKind
+from shardkv.tools.inspect.words import Row, counted, named, quoted, safe, span
+
+Show = Callable[[bytes], str]
+HOLDER_BYTES = 16
+"""The length of the random value with which a client takes a lock."""
+ROW = b"\0"
+"""The first byte of a row's name in a chunk of a shard."""
+
+
+class Narrator:
+    """Puts the entries of one log into words. `controller`: the log is the controllers'. Give it their entries in order:
+    it then says only what is new in each record. `show` turns keys and values into text."""
+
+    def __init__(self, *, controller: bool = False, show: Show | None = None) -> None:
+        self._key: Show = show or (lambda key: quoted(key, len(key)))
+        self._value: Show = show or quoted
+        self._records = _Records() if controller else None
+
+    def lines(self, entry: Entry) -> list[str]:
+        """One line for each operation of an entry, or one for the entry. They have only printable characters."""
+        try:
+            if entry.kind is EntryKind.NOOP:
+                leader, boot = array(loads(entry.data), 2)
+                return [safe(f"noop: peer {leader} leads, in its start number {boot}")]
+            if entry.kind is EntryKind.MEMBERSHIP:
+                members = unpack_membership(loads(entry.data))
+                learners = f", {named('learner', (one.id for one in members.learners))}" if members.learners else ""
+                return [f"membership: {named('voter', members.voting)}{learners}, level {entry.level}"]
+            return [self.encoded(operation.command) for operation in decode_operations(entry.data)]
+        except CodecError:
+            return [f"{entry.kind.name.lower()} that cannot be decoded, {counted(len(entry.data), 'byte')}"]
+
+    def encoded(self, data: bytes) -> str:
+        """One command, as it is in an operation."""
+        try:
+            return self.command(decode_command(data))
+        except CodecError:
+            return f"command that cannot be decoded: {self._value(data)}"
+
+    def command(self, command: Command) -> str:
+        """One command."""
+        if isinstance(command, Put):
+            if self._records is not None and (text := self._records.told(command)):
+                return safe(text)
+            return f"put {self._key(command.key)} = {self._value(command.value)}{_condition(command.version)}"
+        if isinstance(command, Delete):
+            return f"delete {self._key(command.key)}{_condition(command.version)}"
+        if isinstance(command, Transact):
+            return self._lock(command) or f"transact: {self._transaction(command)}"
+        if isinstance(command, Expire):
+            return "expire the keys whose time is over"
+        return _move(command) or self._fields(command)
+
+    def _fields(self, command: Any) -> str:
+        fields = (
+            f"{name}={self._value(value) if type(value) is bytes else safe(str(value))}"
+            for name, value in command._asdict().items()
+            if value is not None
+        )
+        return " ".join([type(command).__name__.lower(), *fields])
+
+    def _lock(self, command: Transact) -> str:
+        """The three transactions of `shardkv.Lock`. The log does not mark them: they are known by their shape."""
+        if len(command.keys) > 1:
+            return ""
+        name = self._key(command.key)
+        match command:
+            case ((Check(_, 0, None),), (SetStep(_, holder, int(ttl)),), (GetStep(),)):
+                if len(holder) == HOLDER_BYTES and ttl > 0:
+                    return f"lock {name} for {span(ttl)} if it is free"
+            case ((Check(_, int(version), None),), (ExpireStep(_, int(ttl)),), ()) if version:
+                return f"renew {name} for {span(ttl)} if it has version {version}"
+            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if len(holder) == HOLDER_BYTES:
+                return f"unlock {name} if this client holds it"
+        return ""
+
+    def _transaction(self, command: Transact) -> str:
+        text = self._steps(command.steps)
+        if command.checks:
+            text = f"if {' and '.join(map(self._check, command.checks))}, {text}"
+        return f"{text}; else {self._steps(command.otherwise)}" if command.otherwise else text
+
+    def _check(self, check: Check) -> str:
+        wanted = [] if check.version is None else [f"has version {check.version}" if check.version else "is missing"]
+        wanted += [] if check.value is None else [f"is {self._value(check.value)}"]
+        return f"{self._key(check.key)} {' and '.join(wanted) or 'exists'}"
+
+    def _steps(self, steps: Iterable[Step]) -> str:
+        return ", ".join(map(self._step, steps)) or "nothing"
+
+    def _step(self, step: Step) -> str:
+        if isinstance(step, Transact):
+            return f"({self._transaction(step)})"
+        key = self._key(step.key)
+        match step:
+            case SetStep(_, value, ttl):
+                lasts = "" if ttl is None else " keeping its ttl" if ttl == KEEP_TTL else f" for {span(ttl)}"
+                return f"put {key} = {self._value(value)}{lasts}"
+            case AddStep(_, amount):
+                return f"add {amount} to {key}"
+            case AppendStep(_, value):
+                return f"append {self._value(value)} to {key}"
+            case ExpireStep(_, ttl):
+                return f"keep {key} for ever" if ttl is None else f"let {key} expire in {span(ttl)}"
+            case DeleteStep():
+                return f"delete {key}"
+            case GetStep():
+                return f"get {key}"
+
+
+def _condition(version: int | None) -> str:
+    return "" if version is None else f" if it has version {version}" if version else " if it is missing"
+
+
+def _move(command: Command) -> str:
+    match command:
+        case Freeze(shard, num, gid):
+            return f"freeze shard {shard} for {_group(gid)} (change {num})"
+        case InstallChunk(shard, num, _, entries):
+            return f"copy shard {shard}: {_chunk(entries)} (change {num})"
+        case Install(shard, num, summary):
+            return f"install shard {shard} with {counted(summary.rows, 'key')} (change {num})"
+        case DeleteShard(shard, num):
+            return f"drop shard {shard} unless it is served here (change {num})"
+        case Keep(shard, num):
+            return f"keep shard {shard} here (change {num} is cancelled)"
+        case Revoke(shard, num):
+            return f"revoke shard {shard}, even if it is served here (change {num})"
+    return ""
+
+
+def _chunk(entries: bytes) -> str:
+    try:
+        names = [name for name, _ in decode_entries(entries)]
+    except CodecError:
+        return "a part that cannot be decoded"
+    keys = sum(name.startswith(ROW) for name in names)
+    if not names:
+        return "how much has arrived?"
+    return f"{counted(keys, 'key')} and {counted(len(names) - keys, 'record')} of sessions"
+
+
+def _group(gid: int) -> str:
+    return "no group" if gid == NOBODY else f"group {gid}"
+
+
+# --- the controllers' records ----------------------------------------------------------------------------------------
+
+
+class _Records:
+    """Words for the records of `shardkv.ctrler.config_store`. It remembers what they held before."""
+
+    def __init__(self) -> None:
+        from shardkv.ctrler import config_store  # which loads Trio
+
+        self._store = config_store
+        self._change: config_store.Change | None = None
+        self._current: ShardConfig | None = None
+        self._versions: dict[bytes, int] = {}
+
+    def told(self, put: Put) -> str:
+        """The put of a record in words; "" if it is none."""
+        # A controller writes only a version that it has read. So of several puts for one version, the first one counts.
+        late = put.version is not None and put.version <= self._versions.get(put.key, -1)
+        before = self._change, self._current
+        with suppress(CodecError, ValueError, TypeError):
+            text = self._record(put.key.decode(), put.value)
+            if text and late:
+                self._change, self._current = before
+                return (
+                    f"{' '.join(text.split()[:2]).rstrip(':')}: too late, another write of {put.key.decode()} was first"
+                )
+            if text and put.version is not None:
+                self._versions[put.key] = put.version
+            return text
+        return ""
+
+    def _record(self, key: str, value: bytes) -> str:
+        store = self._store
+        kind, _, rest = key.partition("/")
+        if key == store.NEXT:
+            return self._next(value)
+        if key == store.CURRENT:
+            config = self._current = store.unpack_config(value)
+            return f"change {config.num} ends, configuration {config.num} is in force: {_owners(config)}"
+        if key == store.CLEANED:
+            num, tasks = store.unpack_cleanup(value)
+            left = f", except for {named('shard', {task.shard for task in tasks})}" if tasks else ""
+            return f"change {num} cleaned up{left}"
+        if key == store.TOKENS:
+            grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
+            return f"tokens are now: {', '.join(grants) or 'none'}"
+        if kind == "config":
+            return f"change {store.unpack_past(value).config.num} recorded in the history"
+        if kind == "request":
+            num, why = store.unpack_outcome(value)
+            return f"change {num}: request {rest[:8]} " + (f"failed: {why}" if why else "succeeded")
+        if kind == "addresses":
+            addresses = store.unpack_addresses(value, array(loads(value), 3)[2])
+            return f"addresses of group {int(rest)}: {', '.join(addresses.values()) or 'none'}"
+        return ""
+
+    def _next(self, value: bytes) -> str:
+        change = self._store.unpack_change(value)
+        before, self._change = self._change, change
+        num = change.config.num
+        if before is not None and before.config.num != num:
+            before = None
+        if change.cancelled:
+            why = {"SILENCE": ": a group did not accept its shard", "ACCEPT_LOSS": ", accepting the loss of writes"}
+            return f"change {num} cancelled{why.get(change.cancelled.name, '')}"
+        if change.installs:
+            new = change.installs - (before.installs if before else frozenset())
+            return f"change {num}: {named('shard', new)} may now be installed"
+        old = ShardConfig.initial(len(change.config.shards)) if num == 1 else self._current
+        known = old is not None and old.num == num - 1
+        return f"change {num} posted: {_moves(old, change.config) if old and known else _owners(change.config)}"
+
+
+def _owners(config: ShardConfig) -> str:
+    gids = sorted({*config.groups, *config.shards})
+    return "; ".join(f"{_group(gid)} has {named('shard', config.shards_of(gid))}" for gid in gids)
+
+
+def _moves(old: ShardConfig, new: ShardConfig) -> str:
+    parts = [f"group {gid} joins" for gid in sorted(new.groups.keys() - old.groups.keys())]
+    parts += [f"group {gid} leaves" for gid in sorted(old.groups.keys() - new.groups.keys())]
+    ways: dict[tuple[int, int], list[int]] = {}
+    for shard, (source, target) in enumerate(zip(old.shards, new.shards, strict=True)):
+        if source != target:
+            ways.setdefault((source, target), []).append(shard)
+    for (source, target), shards in sorted(ways.items()):
+        parts.append(f"{named('shard', shards)}{f' from group {source}' if source else ''} to {_group(target)}")
+    return "; ".join(parts) or "no shard moves"
+
+
+# --- outcomes --------------------------------------------------------------------------------------------------------
+
+_REFUSALS = {
+    "NO_KEY": "no such key",
+    "VERSION": "the key has version {}",
+    "WRONG_GROUP": "the shard is not served here",
+    "SESSION_EXPIRED": "its session has expired",
+    "STALE": "the shard is already at change {}",
+    "GONE": "the shard was dropped",
+    "RESUME": "the copy goes on elsewhere",
+    "INSTALLED": "the shard is already installed",
+}
+
+
+def outcome_words(command: Command | None, outcome: Row) -> str:
+    """What became of a command. `outcome` has effect, code and fields, as in `inspect history --json`."""
+    code, fields = outcome["code"], outcome["fields"]
+    if outcome["effect"] == "duplicate":
+        return "a repeat, no effect"
+    if code != "OK":
+        why = _REFUSALS[code].format(*fields) if code in _REFUSALS else " ".join([code, *map(str, fields)])
+        return safe(f"refused: {why}")
+    if isinstance(command, Transact) and command.checks:
+        if not isinstance(fields[0], list):
+            return "answered, the reply is no longer known"
+        if not fields[0][0]:
+            return "check failed" + (", else done" if outcome["effect"] == "applied" else "")
+    if isinstance(command, Put):
+        return f"done, version {fields[0]}"
+    return "no change" if outcome["effect"] == "none" else "done"
