@@ -25,10 +25,11 @@ configuration.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -43,9 +44,9 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.cluster.settings import share_token
 from shardkv.tools.inspect.reader import peer_info
-from shardkv.tools.inspect.timeline import Event, configurations, events, read_traces
-from shardkv.tools.inspect.timeline_page import page
-from shardkv.tools.inspect.verdict import findings
+from shardkv.tools.inspect.timeline import Event, events, place_crash
+from shardkv.tools.inspect.verdict import findings, judge
+from shardkv.tools.inspect.verdict_page import traces_of, verdict_page
 
 KEYS = 60
 QUERY_LIMIT_S = 2.0
@@ -189,13 +190,22 @@ def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:
     tell(f"inspect verify: {len(directories)} directories, " + ("fine" if not wrong else "FINDINGS"))
 
 
-def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]]) -> None:
-    """Write the run as an HTML page: what the peers' directories show, and the steps of the scenario with their times
-    in unix ms."""
-    traces, _ = read_traces(_directories(folder))
-    steps = [Event(time_ms, "clients", 0, "client", 0, line) for time_ms, line in told]
-    found = sorted([*events(traces), *steps], key=lambda event: event.time_ms)
-    file.write_text(page(traces, found, configurations(traces)), encoding="utf-8")
+def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
+    """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
+    with their times in unix ms. It has passed if there are no `problems`."""
+    verdict = judge([folder])
+    traces = traces_of(verdict)
+    found = events(traces)
+    for time_ms, line in told:
+        found.append(Event(time_ms, "clients", 0, "client", 0, line))
+        if killed := re.match(r"kill -9 ([\w-]+)", line):  # the disks show only the last sign of life
+            place_crash(found, killed[1], time_ms, "is killed by the test (kill -9)")
+    page = verdict_page(verdict, traces, sorted(found, key=lambda event: event.time_ms))
+    word = "FAILED" if problems else "Passed"
+    page = replace(
+        page, title="A controller goes down and comes back", verdict=word, bad=bool(problems), findings=problems
+    )
+    file.write_text(page.html(), encoding="utf-8")
 
 
 # --- the scenario ----------------------------------------------------------------------------------------------------

@@ -84,7 +84,10 @@ def _one(
         raise
     if html is not None:
         try:
-            write_page(html, folder / "cluster", told)
+            problems = [*filter(None, [outcome.error]), *outcome.findings]
+            write_page(
+                html, folder / "cluster", told, [] if outcome.passed else problems or ["the peer did not recover"]
+            )
         except OSError as error:
             outcome.findings.append(f"{html} cannot be written: {error.strerror}")
             outcome.passed = False

@@ -7,15 +7,21 @@ are *fatal*, because no crash can explain them:
 * two entries with the same index and term. A term has one leader, which appends one entry at an index (section 5.3 of
   the Raft paper).
 * two peers have committed different entries at one index (section 5.4.3).
-* an index has a committed entry, and another one of a later term. The leader of that term had the committed one
-  (section 5.4).
+* a peer has committed an entry, and the index has another one of a later term than that peer's. The leader of that
+  term had the committed one (section 5.4). A later term than the entry's is not enough: see figure 8.
+
+`cross_check` has the rules that need more than one index.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Generic, TypeVar
+
+from shardkv.tools.inspect.commitment import Commitment, Committed
 
 SketchRow = list[Any]
 """[index, term, digest, kind, voters | null], as in `traces`."""
@@ -29,16 +35,26 @@ class LogCopy:
     stored as committed."""
 
     label: str
+    place: Path
     head: dict[str, Any]
     rows: Iterator[SketchRow]
     row: SketchRow | None = None
     last: int = 0
 
     def __post_init__(self) -> None:
-        self.base = int(self.head["base"][1])
-        self.durable = max(int(self.head["commit"]), int(self.head["applied"][1]))
-        self.last = self.base
+        applied = self.head["applied"]
+        self.durable = max(int(self.head["commit"]), int(applied[1]))
+        if self.head["intent"] == applied:  # its next start finishes the installation of this snapshot
+            self.head = {**self.head, "base": applied}
+            kept = any(row[:2] == applied[::-1] for row in self.rows)
+            self.rows = self.rows if kept else iter(())
+        self.last = self.base = int(self.head["base"][1])
         self.advance()
+
+    def committed_by(self, index: int) -> float:
+        """A term by which this entry was committed. The state of a running peer was read later than its term."""
+        known = self.head["commit"] if self.head["running"] else self.durable
+        return int(self.head["term"]) if index <= known else math.inf
 
     @property
     def identity(self) -> tuple[int, int]:
@@ -87,7 +103,8 @@ class Range:
 class MergedRange:
     """Consecutive indexes of the merged log. `state`: committed (the peers in `by` have stored that it is), quorum (a
     majority of the voters has the same entries: `by`), compacted (too few peers still have the entries to compare
-    them), short (no majority has the entries: the merged log ends before them)."""
+    them), short (no majority has the entries: the merged log ends before them). `committed` is what all peers
+    prove together."""
 
     first: int
     last: int
@@ -95,23 +112,26 @@ class MergedRange:
     state: str
     by: list[str]
     voters: int
+    committed: Committed = "unknown"
 
     def continues(self, other: MergedRange) -> bool:
         """Whether `other` is the next index with the same result."""
-        mine, others = ((s.term, s.state, s.by, s.voters) for s in (self, other))
+        mine, others = ((s.term, s.state, s.by, s.voters, s.committed) for s in (self, other))
         return self.last + 1 == other.first and mine == others
 
 
 @dataclass
 class DiffSummary:
     """The last object of `diff --json`. `copies`: pairs of directories that are copies of one peer's disk. `lasts`:
-    the last index of each peer."""
+    the last index of each peer. `findings`: the faults that no single index shows. `not_compared`: the other voters."""
 
     entries: int = 0
     copies: list[list[str]] = field(default_factory=list)
     fatal: bool = False
     first_difference: Range | None = None
     lasts: dict[str, int] = field(default_factory=dict)
+    findings: list[str] = field(default_factory=list)
+    not_compared: list[str] = field(default_factory=list)
 
 
 R = TypeVar("R", Range, MergedRange)
@@ -140,7 +160,10 @@ class _Joined(Generic[R]):
 
 
 def compare(
-    copies: Sequence[LogCopy], on_range: Callable[[Range], None], on_merged: Callable[[MergedRange], None] | None = None
+    copies: Sequence[LogCopy],
+    on_range: Callable[[Range], None],
+    on_merged: Callable[[MergedRange], None] | None,
+    known: Commitment,
 ) -> DiffSummary:
     """Compare the logs. `on_range` gets each range as soon as it is complete. `on_merged` gets the log that a
     majority has, up to its first "short" range."""
@@ -158,7 +181,9 @@ def compare(
         done.fatal = done.fatal or found.fatal
         done.entries += bool(held)
         if not merge.ended:
-            merged.add(merge.at(index, held))
+            one = merge.at(index, held)
+            one.committed = "yes" if one.state == "committed" or not held else known.of((one.term, index))
+            merged.add(one)
         for copy in copies:
             if copy.row is not None and copy.row[0] == index:
                 copy.advance()
@@ -198,7 +223,7 @@ def _at(index: int, copies: Sequence[LogCopy], held: dict[str, SketchRow]) -> Ra
     if _differ(versions):
         found.state = "conflict"
         found.committed = committed
-        found.why = _broken_rule(versions, set(committed))
+        found.why = _broken_rule(versions, {c.label: c.committed_by(index) for c in copies if c.label in committed})
         found.fatal = bool(found.why)
         found.diverged = _diverged(versions)
     elif gaps:
@@ -232,8 +257,9 @@ def _diverged(versions: dict[str, Version]) -> list[str]:
     return []
 
 
-def _broken_rule(versions: dict[str, Version], committed: set[str]) -> str:
-    """The rule that these versions break. "" if one of them is only an uncommitted tail."""
+def _broken_rule(versions: dict[str, Version], committed: dict[str, float]) -> str:
+    """The rule that these versions break. `committed` has a term by which each peer's entry was committed.
+    "" if one of them is only an uncommitted tail."""
     for one, a in versions.items():
         for other, b in versions.items():
             if one == other or _same(a, b):
@@ -242,7 +268,7 @@ def _broken_rule(versions: dict[str, Version], committed: set[str]) -> str:
                 return "two entries are committed here"
             if a[0] == b[0]:
                 return f"two entries of term {a[0]}"
-            if one in committed and b[0] > a[0]:
+            if one in committed and b[0] > committed[one]:
                 return f"{one} has committed an entry of term {a[0]} here, {other} has one of the later term {b[0]}"
     return ""
 

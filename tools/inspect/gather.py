@@ -93,6 +93,17 @@ def _disk(place: Path, label: str, answer: Row, digests: Digests | None) -> Disk
     return Disk(place, label, answer["findings"], answer["opened"], owner, facts, digests=digests)
 
 
+def survey(places: Sequence[Path]) -> list[Disk]:
+    """Only the facts of each place. One that cannot tell them has none."""
+    disks = [Disk(place, label, []) for place, label in labels_of(places).items()]
+    for disk in disks:
+        with suppress(Unreadable):
+            (found,) = ask("survey", disk.place)
+            disk.owner = Owner(*found["owner"])
+            disk.facts = disk.later = Facts.from_row(found)
+    return disks
+
+
 def read_again(disks: Iterable[Disk]) -> None:
     """Renew `Disk.later`. A place that cannot be read now, or has another disk, is not known to lack anything."""
     for disk in disks:

@@ -19,22 +19,23 @@ TEXT_MAX = 500
 
 @dataclass(frozen=True)
 class Death:
-    """A start that ended with an error. `time_ms` is that of the error, or of the last event before it."""
+    """A start that ended with an error. `time_ms` is that of the error, or of the last event before it. `ran`: it
+    had read its disk, so the journal has this start."""
 
     time_ms: int
     why: str
+    ran: bool
 
 
 @dataclass(frozen=True)
 class LastWords:
-    """`boot`, `term` and `last` are what was on the disk at the latest start that read it; `term` rises if the peer has
-    led since. `stopped`: that start ended in good order. `deaths` are in their order. `dead`: the last one is the end."""
+    """`boot` and `term` were on the disk at the latest start that read it, at `time_ms`; `term` rises if the peer has led
+    since. `deaths` are in their order. `dead`: nothing came after the last one."""
 
     file: Path
     boot: int = 0
     term: int = 0
     time_ms: int = 0
-    stopped: bool = False
     deaths: tuple[Death, ...] = ()
     dead: bool = False
 
@@ -54,7 +55,7 @@ def last_words(directory: Path) -> LastWords | None:
 
 def _read(file: Path, lines: list[str]) -> LastWords:
     boot = term = began_ms = time_ms = 0
-    stopped = dead = False
+    dead = ran = False
     deaths: list[Death] = []
     text: list[str] = []
     for line in [*lines, '{"event": "end"}']:
@@ -64,18 +65,18 @@ def _read(file: Path, lines: list[str]) -> LastWords:
             continue
         kind = event["event"]
         if kind in ("imported", "end") and not dead and any(TRACEBACK in one for one in text):
-            deaths.append(Death(time_ms, _exception(text)))
+            deaths.append(Death(time_ms, _exception(text), ran))
             dead = True
         time_ms, text = _number(event, "time") or time_ms, []
         if kind == "recovered":
-            boot, term, began_ms, stopped = _number(event, "boot"), _number(event, "term"), time_ms, False
+            boot, term, began_ms = _number(event, "boot"), _number(event, "term"), time_ms
         elif kind == "leader":
             term = _number(event, "term")
         elif kind == "error":
-            deaths.append(Death(time_ms, _one_line(str(event.get("text")))))
-        stopped = stopped or kind == "stopped"
+            deaths.append(Death(time_ms, _one_line(str(event.get("text"))), ran))
+        ran = kind == "recovered" or (ran and kind not in ("imported", "error", "stopped"))
         dead = dead if kind == "end" else kind == "error"
-    return LastWords(file, boot, term, began_ms, stopped, tuple(deaths), dead)
+    return LastWords(file, boot, term, began_ms, tuple(deaths), dead)
 
 
 def _event(line: str) -> Row | None:

@@ -15,7 +15,7 @@ import re
 import shutil
 import signal
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from fcntl import F_SETPIPE_SZ, fcntl
 from itertools import count
 from pathlib import Path
@@ -92,7 +92,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
 def _pipe() -> tuple[TextIO, int]:
     """A pipe: where to read text, and where to write it."""
     source, target = os.pipe()
-    fcntl(source, F_SETPIPE_SZ, PIPE_BYTES)
+    with suppress(PermissionError):  # the pipes of a user have a limit together; a small one is only slower
+        fcntl(source, F_SETPIPE_SZ, PIPE_BYTES)
     return os.fdopen(source, encoding="utf-8"), target
 
 

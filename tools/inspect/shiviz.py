@@ -154,7 +154,7 @@ def _moves(traces: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> No
         leaders = {told["term"]: told["leader"] for p in group for told in p.told if told["type"] == "noop"}
         for _, told, committed in entries_told(group):
             step = told.get("step") or told.get("record")
-            if not committed or step not in _EARLIER:
+            if committed != "yes" or step not in _EARLIER:
                 continue
             key = (str(step), gid, int(told.get("shard", 0)), int(told["num"]))
             host = f"server-{gid}-{leaders.get(told['term'])}"

@@ -6,7 +6,11 @@ events prove that a clock went back, or differs from another one, that is an eve
 wrong. Some entries have no time, such as the first one of a leader: they get that of the next entry of their term.
 
 A crash writes nothing. It is found at the next start if no stop was recorded before, or because the peer does
-not run now. So it has only an interval: from the last sign of life of the peer until its next start.
+not run now. So it has only an interval: from the last sign of life of the peer until its next start. If the peer ended
+with an error, its own log of events has the time and the reason.
+
+An entry makes an event only if it changed something. A step that a controller repeated is shown once, and a put of
+the configuration that lost its race is not shown.
 
 Configurations come from the logs of the controllers. Where these are compacted, the controllers' state still has the
 old configurations, with less exact times. The steps of a move come from the logs of the shard groups.
@@ -14,16 +18,18 @@ old configurations, with less exact times. The steps of a move come from the log
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.places import peer_name
-from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
+from shardkv.tools.inspect.last_words import Death, last_words
 from shardkv.tools.inspect.reader import ask, read_each
-from shardkv.tools.inspect.words import Row, clock, ranges, span
+from shardkv.tools.inspect.words import Row, clock, named, ranges, span
 
 
 @dataclass
@@ -37,6 +43,9 @@ class PeerTrace:
     told: list[Row] = field(default_factory=list)
     stored: list[Row] = field(default_factory=list)
     current: list[Row] = field(default_factory=list)
+    gaps: list[Row] = field(default_factory=list)
+    deaths: Sequence[Death] = ()
+    place: Path | None = None
 
     @property
     def name(self) -> str:
@@ -58,10 +67,10 @@ class PeerTrace:
 class Event:
     """One event. The fields are the keys of `timeline --json`.
 
-    `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is. `kind` is one of
-    start stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force
-    move journal clock. `other` is the peer that was voted for or followed, `index` that of the entry. A crash was
-    between `time_ms` and `until_ms`, the next start of the peer, if there was one.
+    `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is. `kind` is one of start
+    stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
+    unfinished move error journal clock. `other` is the peer that was voted for or followed, `index` that of the entry. A
+    crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one.
     """
 
     time_ms: int
@@ -83,8 +92,11 @@ class Event:
 def read_trace(place: Path) -> PeerTrace:
     """Raises `Unreadable`."""
     answers = ask("trace", place)
-    trace = PeerTrace(next(answers))
+    trace = PeerTrace(next(answers), place=place)
     kinds = {"journal": trace.journal, "run": trace.runs, "stored": trace.stored, "current": trace.current}
+    kinds["gap"] = trace.gaps
+    words = last_words(place)
+    trace.deaths = words.deaths if words and place.name == trace.name else ()
     for answer in answers:
         kinds.get(answer["type"], trace.told).append(answer)
     return trace
@@ -95,6 +107,10 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     are of several clusters, or two of them are one peer."""
     traces, worst = read_each(read_trace, places)
     one_cluster([trace.head for trace in traces], USAGE)
+    for trace in (trace for trace in traces if trace.gaps):
+        more = f", and {len(trace.gaps) - 1} more gaps" * (len(trace.gaps) > 1)
+        warn(f"{trace.head['directory']}: {trace.gaps[0]['text']}{more}")
+        worst = max(worst, NEGATIVE)
     seen: dict[tuple[int, int], PeerTrace] = {}
     for trace in traces:
         twin = seen.setdefault((trace.gid, trace.head["peer"]), trace)
@@ -117,12 +133,29 @@ def one_cluster(heads: Sequence[Row], code: int) -> None:
 def events(traces: Sequence[PeerTrace]) -> list[Event]:
     """All events, by wall time. Those without one come first."""
     found = [event for trace in traces for event in journal_events(trace)]
-    found += [event for trace in traces if trace.head["store"] == "kvsrv" for event in _history(trace)]
+    for trace in traces:
+        for death in trace.deaths:
+            text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
+            if not (death.ran and place_crash(found, trace.name, death.time_ms, text)):
+                found.append(_event(trace, death.time_ms, "error", 0, text))
     for gid in sorted({trace.gid for trace in traces}):
         group = [trace for trace in traces if trace.gid == gid]
         found += _log(group, found)
         found += _clocks(group)
+    if controller := next((trace for trace in traces if trace.gid == 0), None):
+        found += _changes(controller, traces, max((event.time_ms for event in found), default=0))
     return sorted(found, key=lambda event: event.time_ms)
+
+
+def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
+    """It is known when and how a peer ended: put that in the place of its crash. False if it has none at that time."""
+    for number, event in enumerate(found):
+        if (event.peer, event.kind) == (peer, "crash") and (event.until_ms is None or time_ms <= event.until_ms):
+            starts = (one.time_ms for one in found if (one.peer, one.kind, one.boot) == (peer, "start", event.boot))
+            if next(starts, 0) <= time_ms:
+                found[number] = replace(event, time_ms=time_ms, until_ms=None, text=text)
+                return True
+    return False
 
 
 _WORDS = {
@@ -163,12 +196,24 @@ def journal_events(trace: PeerTrace) -> Iterator[Event]:
         yield _crash(trace, last, alive_ms, None)
 
 
-def _history(trace: PeerTrace) -> Iterator[Event]:
-    """The configurations that a kvsrv has stored. It has no log and no journal."""
-    for stored in trace.stored:
-        num = stored["num"]
-        yield _event(trace, stored["time_ms"], "config", 0, f"configuration {num} is posted: {_owners(stored)}")
-        yield _event(trace, stored["end_ms"], "in-force", 0, f"configuration {num} is in force")
+def _changes(controller: PeerTrace, traces: Sequence[PeerTrace], end_ms: int) -> Iterator[Event]:
+    """What no entry of a log says of the configurations: the controllers' state has it, or it did not happen."""
+    logged = {(one.row["record"], one.row["num"]) for one in config_writes(traces)}
+    for config in configurations(traces):
+        num = config.num
+        if config.posted_ms and config.source != "log":
+            yield _event(
+                controller, config.posted_ms, "config", 0, f"configuration {num} is posted: {_owners(config.shards)}"
+            )
+        if config.cancelled and config.cancelled_ms is None:
+            text = f"change {num} was cancelled before this: {config.cancelled}"
+            yield _event(controller, config.in_force_ms or end_ms, "cancel", 0, text)
+        if config.in_force_ms and ("current", num) not in logged:
+            yield _event(controller, config.in_force_ms, "in-force", 0, f"configuration {num} is in force")
+        if not config.finished and config.committed:
+            yield _event(
+                controller, max(end_ms, config.posted_ms or 0), "unfinished", 0, f"change {num} is not finished"
+            )
 
 
 def _crash(trace: PeerTrace, last: Row, since_ms: int, until_ms: int | None) -> Event:
@@ -232,31 +277,71 @@ def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Even
     """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
     gid = group[0].gid
     leaders = {noop["term"]: noop["leader"] for trace in group for noop in trace.told if noop["type"] == "noop"}
-    led = {(e.gid, e.term) for e in journals if e.kind == "leader"}
+    leaders |= {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "leader") and e.term not in leaders}
+    led = {e.term for e in journals if (e.gid, e.kind) == (gid, "leader")}
     times = _times(group)
-    for trace, told, committed in entries_told(group):
-        found = _entry(told)
-        if found is None or (told["type"] == "noop" and (gid, told["term"]) in led):
+    shown: set[tuple[str, str]] = set()
+    before: Row = {}
+    entries = [one for one in entries_told(group) if one.row["type"] != "config"] + config_writes(group)
+    for trace, told, committed in sorted(entries, key=lambda one: one.committed != "yes"):
+        found = _change(told, before) if told["type"] == "config" else _entry(told)
+        before = told if told.get("record") == "next" and committed == "yes" else before
+        if found is None or found in shown or (told["type"] == "noop" and told["term"] in led):
             continue
-        kind, text = found
+        shown.add(found)
         leader = leaders.get(told["term"])
         name = peer_name(gid, leader) if leader is not None else trace.name
         time_ms = told["time_ms"] or times.get(told["term"], 0)
-        words = text if committed else f"{text} (not known to be committed)"
-        yield Event(time_ms, name, gid, kind, told["term"], words, index=told["index"])
+        words = found[1] + ("" if told["type"] == "noop" else _DOUBTS[committed])
+        yield Event(time_ms, name, gid, found[0], told["term"], words, index=told["index"])
 
 
-def entries_told(group: Sequence[PeerTrace]) -> list[tuple[PeerTrace, Row, bool]]:
-    """What the log entries of a group say, each once and in log order: (a peer that has the entry, the object of its
-    trace, whether a peer has stored that the entry is committed)."""
-    found: dict[tuple[Any, ...], tuple[PeerTrace, Row, bool]] = {}
+_DOUBTS = {"yes": "", "unknown": " (not known to be committed)", "no": " (not committed: it had no effect)"}
+
+
+class Told(NamedTuple):
+    """What an entry says: a peer that has the entry, the object of its trace, and whether it is committed."""
+
+    trace: PeerTrace
+    row: Row
+    committed: Committed
+
+
+def commitment(group: Sequence[PeerTrace]) -> Commitment:
+    """What is committed in a group."""
+    return Commitment(LogShape.from_row(trace.head["shape"]) for trace in group if "shape" in trace.head)
+
+
+def entries_told(group: Sequence[PeerTrace]) -> list[Told]:
+    """What the log entries of a group say, each once and in log order."""
+    known = commitment(group)
+    found: dict[tuple[Any, ...], Told] = {}
     for trace in group:
         for told in trace.told:
-            more = (told.get(name) for name in ("shard", "step", "record", "num"))
+            more = (
+                str(told.get(name)) for name in ("shard", "step", "record", "num", "version", "installs", "cancelled")
+            )
             key = (told["index"], told["term"], told["type"], *more)
-            if told["index"] <= trace.durable or key not in found:
-                found[key] = (trace, told, told["index"] <= trace.durable)
-    return sorted(found.values(), key=lambda one: (one[1]["index"], one[1]["term"]))
+            if "shape" not in trace.head and told["index"] <= trace.durable:
+                found[key] = Told(trace, told, "yes")
+            elif key not in found:
+                found[key] = Told(trace, told, known.of((told["term"], told["index"])))
+    return sorted(found.values(), key=lambda one: (one.row["index"], one.row["term"]))
+
+
+def config_writes(traces: Sequence[PeerTrace]) -> list[Told]:
+    """The puts of the controllers' records, without those that were refused. A put names the version that its controller
+    has read, and versions only grow: so it is refused if a committed one before it names that version or a later one."""
+    found = []
+    named_so_far: dict[tuple[str, int], int] = {}
+    for one in entries_told([trace for trace in traces if trace.gid == 0]):
+        if one.row["type"] == "config":
+            record, version = one.row["record"], one.row.get("version")
+            key = record, one.row["num"] if record == "past" else 0
+            if version is None or version > named_so_far.get(key, -1):
+                found.append(one)
+                named_so_far |= {key: version} if version is not None and one.committed == "yes" else {}
+    return found
 
 
 def _times(group: Sequence[PeerTrace]) -> dict[int, int]:
@@ -274,7 +359,7 @@ _STEPS = {
     "freeze": "frozen, for group {gid}",
     "chunk": "its first rows arrive",
     "install": "installed, {rows} rows",
-    "delete": "deleted at its old group",
+    "delete": "deleted in this group",
     "keep": "stays at its old group",
     "revoke": "taken away from its group",
 }
@@ -289,10 +374,6 @@ def _entry(told: Row) -> tuple[str, str] | None:
             learners = ranges(peer for peer, _ in told["learners"])
             members = f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
             return "members", f"{members}, at level {told.get('level', 1)}"  # version 0.1.0 does not tell it
-        case "config" if told["record"] == "next":
-            return "config", f"configuration {told['num']} is posted: {_owners(told)}"
-        case "config" if told["record"] == "current":
-            return "in-force", f"configuration {told['num']} is in force"
         case "move":
             return (
                 "move",
@@ -301,9 +382,40 @@ def _entry(told: Row) -> tuple[str, str] | None:
     return None
 
 
-def _owners(config: Row) -> str:
+CANCELS = {
+    "yes": "by an operator",
+    "accept_loss": "by an operator, who accepts that writes are lost",
+    "silence": "a group did not accept its new shards",
+}
+"""Why a change is cancelled, by the names of `config_store.Cancel`."""
+
+
+def _change(told: Row, before: Row) -> tuple[str, str] | None:
+    """A write of the controllers. `before` is the last one of the record `next`."""
+    num = told["num"]
+    before = before if before.get("num") == num else {}
+    if told["record"] == "current":
+        stayed = _stayed(before.get("shards", ()), told["shards"])
+        return "in-force", f"configuration {num} is in force" + f", without moving {named('shard', stayed)}" * bool(
+            stayed
+        )
+    if told["record"] != "next":
+        return None
+    if told.get("cancelled"):
+        return "cancel", f"the change to configuration {num} is cancelled: {CANCELS[told['cancelled']]}"
+    if told.get("installs"):
+        shards = set(told["installs"]) - set(before.get("installs", ()))
+        return "move", f"configuration {num}: {named('shard', shards)} may now be installed"
+    return "config", f"configuration {num} is posted: {_owners(told['shards'])}"
+
+
+def _stayed(asked: Sequence[int], decided: Sequence[int]) -> list[int]:
+    return [shard for shard, (wanted, got) in enumerate(zip(asked, decided, strict=False)) if wanted != got]
+
+
+def _owners(shards: Iterable[int]) -> str:
     owners: dict[int, list[int]] = {}
-    for shard, gid in enumerate(config["shards"]):
+    for shard, gid in enumerate(shards):
         owners.setdefault(gid, []).append(shard)
     return "; ".join(f"group {gid} has {ranges(shards)}" for gid, shards in sorted(owners.items())) or "no shards"
 
@@ -330,7 +442,10 @@ class Configuration:
     `posted_ms` is when it became the next configuration, and `in_force_ms` when it came into force. `request` is the
     id of the client's request in hex, "" if it had none. `client` and `seq` are those of the controller's session, if
     it used one. `source` is "log", or "history" for the controllers' state: its times are when the change began, and
-    when the last shard had moved. `committed`: a peer has stored that its entry is committed.
+    when the last shard had moved. `committed`: its entry is certainly committed.
+
+    `finished`: it is or was in force. `cancelled` says why the change was cancelled, "" if it was not, and `cancelled_ms`
+    when. `stayed` are the shards that it did not move then, as far as that is known.
     """
 
     num: int
@@ -345,19 +460,23 @@ class Configuration:
     shards: list[int]
     moves: list[ShardMove] = field(default_factory=list)
     moves_known: bool = True
+    finished: bool = False
+    cancelled: str = ""
+    cancelled_ms: int | None = None
+    stayed: list[int] = field(default_factory=list)
 
 
 def configurations(traces: Sequence[PeerTrace]) -> list[Configuration]:
     """All configurations that the controllers know, by number."""
     found = dict(_stored(traces))
-    in_force: set[int] = set()
-    told = [one for one in entries_told([p for p in traces if p.gid == 0]) if one[1]["type"] == "config"]
-    for _, record, committed in sorted(told, key=lambda one: not one[2]):  # committed entries first, in log order
+    writes = [one for one in config_writes(traces) if one.committed != "no"]
+    for _, record, committed in sorted(writes, key=lambda one: one.committed != "yes"):
         if record["record"] == "next":
-            _posted(record, found, committed)
-        elif record["record"] == "current" and committed and record["num"] not in in_force:
-            in_force.add(record["num"])
+            _posted(record, found, committed == "yes")
+        elif record["record"] == "current" and committed == "yes":
             _in_force(record, found)
+    for change in (one["next"] for trace in traces for one in trace.current if one.get("next")):
+        _last_change(change, found)
     ordered = [found[num] for num in sorted(found)]
     steps = _steps(traces)
     before: Configuration | None = None
@@ -390,30 +509,48 @@ def _stored(traces: Sequence[PeerTrace]) -> Iterator[tuple[int, Configuration]]:
                     committed=True,
                     groups=record["groups"],
                     shards=record["shards"],
+                    finished=record["num"] <= current,
+                    cancelled=_why(record.get("why", "")),
                 ),
             )
 
 
+def _why(outcome: str) -> str:
+    """The reason in the outcome of a request, which names none if an operator cancelled."""
+    return outcome.partition(": ")[2] or (CANCELS["yes"] if outcome else "")
+
+
 def _posted(record: Row, found: dict[int, Configuration], committed: bool) -> None:
-    """Only the first post of a number counts: the version check refuses later ones. The first one may be known from
-    the history alone."""
+    """A write of `next`: the post of a change, or a later step of it. The log may begin after the post."""
     known = found.get(record["num"])
-    if known is not None and (known.source == "log" or known.shards != record["shards"]):
+    is_post = not record.get("installs") and not record.get("cancelled")
+    if known is None:
+        known = found[record["num"]] = _from_change(record, committed)
+    elif known.request != record["request"] or (is_post and known.source == "log"):
         return
-    if known is not None and known.request != record["request"]:
-        return
-    found[record["num"]] = Configuration(
-        num=record["num"],
-        posted_ms=record["time_ms"] or None,
-        in_force_ms=None if known is None else known.in_force_ms,
-        request=record["request"],
-        client=record["client"],
-        seq=record["seq"] if record["client"] else None,
-        source="log",
-        committed=committed or known is not None,
-        groups=record["groups"],
-        shards=record["shards"],
+    if is_post:
+        known.source, known.posted_ms = "log", record["time_ms"] or None
+        known.client, known.seq = record["client"], record["seq"] if record["client"] else None
+    if record.get("cancelled") and committed:
+        known.cancelled, known.cancelled_ms = (
+            CANCELS[record["cancelled"]],
+            known.cancelled_ms or record["time_ms"] or None,
+        )
+    known.stayed = _stayed(record["shards"], known.shards)
+
+
+def _from_change(record: Row, committed: bool) -> Configuration:
+    posted_ms, groups, shards = record.get("begun_ms") or None, record["groups"], record["shards"]
+    return Configuration(
+        record["num"], posted_ms, None, record["request"], None, None, "history", committed, groups, shards
     )
+
+
+def _last_change(record: Row, found: dict[int, Configuration]) -> None:
+    """The record `next` in a stored state."""
+    known = found.setdefault(record["num"], _from_change(record, True))
+    known.stayed = known.stayed or _stayed(record["shards"], known.shards)
+    known.cancelled = known.cancelled or CANCELS.get(record["cancelled"], "")
 
 
 def _in_force(record: Row, found: dict[int, Configuration]) -> None:
@@ -421,27 +558,26 @@ def _in_force(record: Row, found: dict[int, Configuration]) -> None:
         record["num"],
         Configuration(record["num"], None, None, "", None, None, "log", True, record["groups"], record["shards"]),
     )
-    known.in_force_ms = record["time_ms"] or known.in_force_ms
-    # A change that was cancelled has fewer moves than were posted.
+    known.in_force_ms, known.finished = record["time_ms"] or known.in_force_ms, True
+    known.stayed = known.stayed or _stayed(known.shards, record["shards"])
+    known.cancelled = known.cancelled or "not all shards could move" * bool(known.stayed)
     known.groups, known.shards = record["groups"], record["shards"]
 
 
-Told = dict[tuple[str, int, int, int], Row]
-"""(step, group, shard, number of the configuration) -> the first entry of that step."""
+Steps = dict[tuple[str, int, int, int], Row]
+"""(step, group, shard, number of the configuration) -> the first committed entry of that step."""
 
 
-def _steps(traces: Sequence[PeerTrace]) -> Told:
-    found: Told = {}
-    for trace in traces:
-        for told in trace.told:
-            if told["type"] == "move" and told["index"] <= trace.durable:
-                key = (told["step"], trace.gid, told["shard"], told["num"])
-                if key not in found or told["index"] < found[key]["index"]:
-                    found[key] = told
+def _steps(traces: Sequence[PeerTrace]) -> Steps:
+    found: Steps = {}
+    for gid in {trace.gid for trace in traces} - {0}:
+        for _, told, committed in entries_told([trace for trace in traces if trace.gid == gid]):
+            if told["type"] == "move" and committed == "yes":
+                found.setdefault((told["step"], gid, told["shard"], told["num"]), told)
     return found
 
 
-def _moves(old: Sequence[int], config: Configuration, steps: Told) -> Iterator[ShardMove]:
+def _moves(old: Sequence[int], config: Configuration, steps: Steps) -> Iterator[ShardMove]:
     for shard, (source, target) in enumerate(zip(old, config.shards, strict=False)):
         if source == target:
             continue
@@ -455,6 +591,6 @@ def _moves(old: Sequence[int], config: Configuration, steps: Told) -> Iterator[S
         yield step
 
 
-def _time(steps: Told, step: str, gid: int, shard: int, num: int) -> int | None:
+def _time(steps: Steps, step: str, gid: int, shard: int, num: int) -> int | None:
     told = steps.get((step, gid, shard, num))
     return None if told is None else told["time_ms"] or None

@@ -2,12 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 
-from shardkv.tools.inspect.timeline import Configuration, Event, PeerTrace
+from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.entry_texts import Texts
+from shardkv.tools.inspect.timeline import Configuration, Event, PeerTrace, commitment
 from shardkv.tools.inspect.words import clock, ranges, span
-from shardkv.tools.page import BAD, QUIET, ROLES, Axis, Block, Grid, Kind, Lane, Lanes, Page, Span, group_name, roles
+from shardkv.tools.page import (
+    BAD,
+    QUIET,
+    ROLES,
+    Axis,
+    Block,
+    Entries,
+    Grid,
+    Kind,
+    Lane,
+    Lanes,
+    Page,
+    Span,
+    group_name,
+    roles,
+)
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""
@@ -22,6 +39,7 @@ SIGNS = (
     Kind("start", "starts", "sign", sign="►"),
     Kind("stop", "stops in good order", "sign", sign="■"),
     Kind("crash", "crashed or was killed", "sign", BAD, "✕"),
+    Kind("error", "cannot start, or ends with an error", "sign", BAD, "!"),
     Kind("vote", "votes", "sign", sign="◦"),
     Kind("members", "the members of the group change", "sign", sign="◆"),
 )
@@ -42,29 +60,31 @@ LOG_KINDS = (
 )
 
 
-def page(traces: Sequence[PeerTrace], found: Sequence[Event], configs: Sequence[Configuration]) -> str:
-    """The page. Events without a time are left out."""
+def page(
+    traces: Sequence[PeerTrace],
+    found: Sequence[Event],
+    configs: Sequence[Configuration],
+    texts: Mapping[str, Texts] | None = None,
+) -> Page:
+    """The page, without a verdict. Events without a time are left out. `texts` are the entries of each peer."""
     shown = [event for event in found if event.time_ms]
     begin = min((event.time_ms for event in shown), default=0)
     end = max((event.time_ms for event in shown), default=0)
     axis = Axis(0.0, max(end - begin, 1) / 1000, unit="s")
-    text = (
-        f"{len(traces)} peers in the groups {ranges({trace.gid for trace in traces})}. {len(shown)} events in "
-        f"{span(end - begin)}, from {clock(begin)} UTC."
-    )
+    text = f"{len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
     if len(shown) < len(found):
-        text += f" {len(found) - len(shown)} more events have no time. The command without --html lists them."
+        text += f" {len(found) - len(shown)} more events have no time. `shardkv inspect timeline` lists them."
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, shown, begin, axis.end)]
     blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, timed=True)]
     if steps := [event for event in shown if event.kind == "client"]:
         lane, grid = _steps(steps, begin)
         lanes.append(lane)
         blocks.append(grid)
-    blocks.append(_logs(traces))
+    blocks.append(_logs(traces, texts or {}))
     if configs:
         blocks.append(_shards(configs))
     blocks.append(_events([event for event in shown if event.kind != "client"], begin))
-    return Page(f"What happened in cluster {traces[0].head['cluster'][:8]}", blocks, text).html()
+    return Page(f"What happened in cluster {traces[0].head['cluster'][:8]}", blocks, text)
 
 
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
@@ -79,9 +99,10 @@ def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterat
         for config, later in zip(known, [*(config.in_force_ms for config in known), None][1:], strict=True)
     ]
     for config in configs:
-        if config.posted_ms and config.moves:
+        if config.posted_ms and (config.moves or config.cancelled):
             took = f" (in {span(config.in_force_ms - config.posted_ms)})" if config.in_force_ms else ""
             text = f"{config.num} is posted: {len(config.moves)} shards move{took}"
+            text += ", cancelled" * bool(config.cancelled) + ", not finished" * (not config.finished)
             spans.append(Span("move", at(config.posted_ms), at(config.in_force_ms), text))
     if spans:
         yield Lane("configuration", spans)
@@ -122,17 +143,18 @@ def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
     return Lane("step", spans, "Clients"), grid
 
 
-def _logs(traces: Sequence[PeerTrace]) -> Lanes:
+def _logs(traces: Sequence[PeerTrace], texts: Mapping[str, Texts]) -> Lanes:
     """Each log beside the longest one of its group."""
     lanes = []
     longest: dict[int, int] = {}
     for trace in traces:
         longest[trace.gid] = max(longest.get(trace.gid, 0), int(trace.head["last"][1]))
+    known = {gid: commitment([trace for trace in traces if trace.gid == gid]) for gid in longest}
     for trace in traces:
         most = longest[trace.gid]
         if not most:
             continue  # a single configuration server has no log
-        (term, base), applied, commit = trace.head["base"], trace.head["applied"][1], trace.head["commit"]
+        (term, base), applied, commit = trace.head["base"], (trace.head["applied"] or [0, 0])[1], trace.head["commit"]
         spans = [Span("compacted", 0, base / most, f"has compacted 1 to {base}, the last of term {term}")]
         for run in trace.runs:
             first, last, term = run["first"], run["last"], run["term"]
@@ -140,8 +162,22 @@ def _logs(traces: Sequence[PeerTrace]) -> Lanes:
             spans.append(Span("entries", (first - 1) / most, last / most, text, f"term {term}", term))
         spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
-        lanes.append(Lane(trace.name, spans if base else spans[1:], f"{group_name(trace.gid)}, {most:,} entries"))
-    return Lanes("Logs", lanes, LOG_KINDS, Axis(0, 1))
+        entries = _entries(trace, most, known[trace.gid], texts[trace.name]) if trace.name in texts else None
+        heading = f"{group_name(trace.gid)}, {most:,} entries"
+        lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=entries))
+    return Lanes("Logs", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there." if texts else "")
+
+
+def _entries(trace: PeerTrace, scale: int, known: Commitment, texts: Texts) -> Entries | None:
+    if not trace.runs:
+        return None
+    through, later = trace.durable, "not known to be committed"
+    if "shape" in trace.head:
+        shape = LogShape.from_row(trace.head["shape"])
+        through = known.through(shape)
+        if (following := shape.position(through + 1)) and known.of(following) == "no":
+            later = "not committed, and it never will be"
+    return Entries(trace.runs[0]["first"], trace.runs[-1]["last"], scale, through, later, texts.blocks, texts.missing)
 
 
 def _shards(configs: Sequence[Configuration]) -> Lanes:
@@ -154,7 +190,7 @@ def _shards(configs: Sequence[Configuration]) -> Lanes:
             owner = f"group {gid}" if gid else "no group"
             text = f"gives the shards {ranges(shards)} to {owner}"
             spans.append(Span(str(gid), shards[0], shards[-1] + 1, text, owner))
-        lanes.append(Lane(f"configuration {config.num}", spans))
+        lanes.append(Lane(f"configuration {config.num}" + " (posted)" * (not config.finished), spans))
     groups = sorted({gid for config in configs for gid in config.shards})
     kinds = [Kind(str(gid), f"group {gid}" if gid else "no group", colour=gid or QUIET) for gid in groups]
     text = f"The last {CONFIGS_MAX} of {len(configs)} configurations." if len(configs) > CONFIGS_MAX else ""
@@ -165,5 +201,5 @@ def _events(shown: Sequence[Event], begin: int) -> Grid:
     grid = Grid("Events", ["time (UTC)", "peer", "event", "term", "what happened"], 5)
     for event in shown:
         cells = (clock(event.time_ms), event.peer, event.kind, str(event.term or ""), event.text)
-        grid.add(*cells, at=(event.time_ms - begin) / 1000, bad=event.kind == "crash")
+        grid.add(*cells, at=(event.time_ms - begin) / 1000, bad=event.kind in ("crash", "error"))
     return grid

@@ -1,6 +1,7 @@
 """What a peer's log and journal say of the past, for the commands that put several peers side by side.
 
-Both answers begin with the object of `heading`. Then come, for a peer with a log:
+Both answers begin with the object of `heading`; that of `trace` also has the `shape` of the log, if it can be read.
+Then come, for a peer with a log:
 
     sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing logs
     trace    objects of these types, for showing what happened
@@ -9,9 +10,11 @@ Both answers begin with the object of `heading`. Then come, for a peer with a lo
         noop     index term time_ms leader boot          the first entry of a leader
         members  index term time_ms voters learners level
         config   index term time_ms client seq record num shards groups request      controllers: next, current, past
+                 version, and of next: installs cancelled
         move     index term time_ms step shard num gid rows                          groups: freeze, chunk, install, delete
-        current  num                                     controllers: the configuration that is in force
-        stored   num shards groups request time_ms end_ms                            controllers: an old configuration
+        gap      index term time_ms text                 entries that cannot be read
+        current  num next                                controllers: the configuration in force, the stored record next
+        stored   num shards groups request time_ms end_ms why                        controllers: an old configuration
 """
 
 from __future__ import annotations
@@ -22,7 +25,16 @@ from dataclasses import asdict
 from pathlib import Path
 
 from shardkv.config import ShardConfig
-from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change, unpack_config, unpack_past
+from shardkv.ctrler.config_store import (
+    CURRENT,
+    NEXT,
+    config_key,
+    request_key,
+    unpack_change,
+    unpack_config,
+    unpack_outcome,
+    unpack_past,
+)
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.protocol import (
@@ -41,11 +53,13 @@ from shardkv.raftlog.codec import CodecError, array, loads, pack_membership, unp
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.storage import read_base, read_journal
 from shardkv.raftlog.types import Entry, EntryKind, Membership
+from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect import info
 from shardkv.tools.inspect.directory import OpenPeer, open_log
 from shardkv.tools.inspect.log import digest, entries
-from shardkv.tools.inspect.survey import MAY_MOVE
+from shardkv.tools.inspect.readable import Gap, indexes, readable_entries
+from shardkv.tools.inspect.survey import MAY_MOVE, log_shape
 from shardkv.tools.inspect.words import Row
 
 BATCH = 512
@@ -94,7 +108,10 @@ def sketch(directory: Path) -> Iterator[Row]:
 def trace(directory: Path) -> Iterator[Row]:
     """See the head of the module. Raises `StoreError` and `CodecError`."""
     with open_log(directory) as peer:
-        yield heading(peer)
+        head = heading(peer)
+        with suppress(StoreError, CodecError):
+            head["shape"] = asdict(log_shape(peer))
+        yield head
         if peer.stamp.gid == 0 and not peer.without_state:
             yield from _stored(peer)
         if "log" in peer.engines:
@@ -107,7 +124,13 @@ def trace(directory: Path) -> Iterator[Row]:
 def _entries(peer: OpenPeer) -> Iterator[Row]:
     run: Row | None = None
     chunks: set[tuple[int, int]] = set()
-    for entry in entries(peer.log):
+    with peer.log.read() as txn:
+        first, last = indexes(txn)
+    for entry in readable_entries(peer.log, first, last):
+        if isinstance(entry, Gap):
+            gap = {"type": "gap", "index": entry.first, "term": 0, "time_ms": 0, "text": entry.text}
+            yield from [gap] * entry.damage
+            continue
         index, term = entry.id.index, entry.id.term
         if run is None or run["term"] != term or run["last"] + 1 != index:
             if run is not None:
@@ -148,7 +171,9 @@ def _command(operation: Operation, gid: int) -> Iterator[Row]:
         if isinstance(command, KeyCommand):
             if gid == 0 and isinstance(command, Put):
                 client = {"client": f"{operation.client:016x}" if operation.client else None, "seq": operation.seq}
-                yield from ({"type": "config", **found, **client} for found in _record(command))
+                yield from (
+                    {"type": "config", **found, **client, "version": command.version} for found in _record(command)
+                )
             return
         if isinstance(command, Expire):
             return
@@ -170,13 +195,21 @@ def _command(operation: Operation, gid: int) -> Iterator[Row]:
 
 def _record(command: Put) -> Iterator[Row]:
     if command.key == NEXT.encode():
-        change = unpack_change(command.value)
-        yield {"record": "next", **_config(change.config), "request": change.request.hex()}
+        yield {"record": "next", **_change(command.value)}
     elif command.key == CURRENT.encode():
         yield {"record": "current", **_config(unpack_config(command.value)), "request": ""}
     elif command.key.startswith(PAST):
         past = unpack_past(command.value)
         yield {"record": "past", **_config(past.config), "request": past.request.hex()}
+
+
+def _change(value: bytes) -> Row:
+    change = unpack_change(value)
+    steps = {
+        "installs": sorted(change.installs),
+        "cancelled": change.cancelled.name.lower() if change.cancelled else "",
+    }
+    return {**_config(change.config), "request": change.request.hex(), "begun_ms": change.time_ms, **steps}
 
 
 def _config(config: ShardConfig) -> Row:
@@ -185,14 +218,18 @@ def _config(config: ShardConfig) -> Row:
 
 
 def _stored(peer: OpenPeer) -> Iterator[Row]:
-    yield {"type": "current", "num": info.committed_configuration(peer)["num"] or 0}
+    current = {"type": "current", "num": info.committed_configuration(peer)["num"] or 0}
     with peer.view() as view:
         scope = scope_of(0, view.machine.record(view.state, 0))
+        change = versioned.live_row(view.state, scope, NEXT.encode(), 0)
+        yield {**current, "next": change and _change(change.value)}
         start = scope + PAST
         for key, payload in versioned.rows_from(view.state, scope, start, prefix_stop(start)):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)
+            outcome = versioned.live_row(view.state, scope, request_key(past.request).encode(), 0)
             yield {
                 "type": "stored",
+                "why": "" if outcome is None else unpack_outcome(outcome.value).cancelled,
                 **_config(past.config),
                 "request": past.request.hex(),
                 "time_ms": past.begun_ms,

@@ -22,7 +22,7 @@ from shardkv.tools.inspect import peer_check
 from shardkv.tools.inspect.cross_check import Group, cross_check
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.findings import Finding, Result, SeenPeer, Severity, Verdict
-from shardkv.tools.inspect.gather import Progress, examine, read_again
+from shardkv.tools.inspect.gather import Progress, examine, read_again, survey
 from shardkv.tools.inspect.last_words import last_words
 from shardkv.tools.inspect.member_check import Members, absent, sort_out
 from shardkv.tools.inspect.scope import Scope, scope_of
@@ -109,6 +109,15 @@ def _seen(disk: Disk, group: Group | None) -> SeenPeer:
     member = group is not None and any(other is disk for other in group.disks)
     committed = group.commitment.through(shape) if group is not None and member else shape.commit
     return SeenPeer(disk.label, str(disk.place), gid, peer, running, shape.term, shape.last, committed)
+
+
+def compare_group(places: Sequence[Path]) -> tuple[Group, list[Finding]]:
+    """The peers of one group, and the faults between them that need no look at each record."""
+    disks = survey(places)
+    group = next(iter(sort_out(disks, Scope(tuple(places), (), (), ())).groups.values()), Group(0, ()))
+    if any(cross_check(group)) and any(log.facts.running for log in group.logs):
+        read_again(disks)
+    return group, [found for found in cross_check(group) if found.kind != "diverged"]
 
 
 # --- verify ----------------------------------------------------------------------------------------------------------

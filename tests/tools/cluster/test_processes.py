@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -33,6 +34,7 @@ from shardkv.tools.cluster.peer_calls import failpoints, network
 from shardkv.tools.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demo import spread as demo_spread
 from shardkv.tools.inspect.verdict import findings
+from shardkv.tools.inspect.words import clock
 from tests.tools.cluster.test_crash import check, clients, controllers, running, spread
 from tests.tools.seen import Seen
 
@@ -59,6 +61,9 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     assert outcome.recovered_config == 1  # its own: the others have 3 when it comes back
     assert store == "kvsrv" or outcome.snapshot_index + outcome.replayed_entries > 0
     write_page(tmp_path / "run.html", tmp_path / "c", told)
+    html = (tmp_path / "run.html").read_text(encoding="utf-8")
+    kills = [clock(time_ms) for time_ms, line in told if line.startswith("kill -9")]
+    assert ">Passed<" in html and re.findall(r"<td>([^<]*)</td>(?:<td>[^<]*</td>){3}<td>is killed", html) == kills != []
     page = Seen((tmp_path / "run.html").read_text())
     assert [span.text for span in page.spans if span.lane == "step"] == [
         f"{n}: {line}" for n, (_, line) in enumerate(told, 1)

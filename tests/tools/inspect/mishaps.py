@@ -63,7 +63,11 @@ class Case:
     def some(self, mishap: str, *sizes: str) -> list[tuple[str, str]]:
         size, name = self.rng.choice(sizes), self.rng.choice(self.peers(self.gid))
         names = self.peers(self.gid) if size == "group" else [name]
-        found = [(name, kind) for name in names for kind in (KINDS if size in ("group", "peer") else [self.rng.choice(KINDS)])]
+        found = [
+            (name, kind)
+            for name in names
+            for kind in (KINDS if size in ("group", "peer") else [self.rng.choice(KINDS)])
+        ]
         self.told.append(f"{mishap} {size} {found[0]}")
         self.touched.update(names)
         return found
@@ -75,7 +79,11 @@ class Case:
 
     def partners(self, places: list[tuple[str, str]]) -> Iterator[tuple[tuple[str, str], tuple[str, str]]]:
         names = sorted({name for name, _ in places})
-        others = self.peers((self.gid + 1) % 3) if len(names) > 1 else [self.rng.choice([n for n in self.names if n != names[0]])]
+        others = (
+            self.peers((self.gid + 1) % 3)
+            if len(names) > 1
+            else [self.rng.choice([n for n in self.names if n != names[0]])]
+        )
         pairs = dict(zip(names, others, strict=False))
         return (((name, kind), (pairs[name], kind)) for name, kind in places if name in pairs)
 
@@ -139,7 +147,11 @@ class Case:
         if not self.with_manifest:  # a group that has left no file of this cluster is known only to the controllers
             there = {gid_of(one.name) for one in self.table.values() if one.play is self.play}
             sure = len(wrong) * 2 < len(self.names)
-            unnamed = {name for name in wrong if not sure or (gid_of(name) not in there and (0 not in there or gid_of(name) == 0))}
+            unnamed = {
+                name
+                for name in wrong
+                if not sure or (gid_of(name) not in there and (0 not in there or gid_of(name) == 0))
+            }
         else:
             unnamed = set()
         whole: dict[str, Source] = {}
@@ -158,7 +170,9 @@ class Case:
 
     def old_groups(self, whole: dict[str, Source]) -> set[str]:
         """A group is from before a change that the others have finished."""
-        complete = [gid for gid in GROUPS if all(name in whole and whole[name].stored.votes for name in self.peers(gid))]
+        complete = [
+            gid for gid in GROUPS if all(name in whole and whole[name].stored.votes for name in self.peers(gid))
+        ]
         moments = {gid: [whole[name].moment for name in self.peers(gid)] for gid in complete}
         return {
             name
@@ -173,7 +187,9 @@ def manifest_of(play: Play, moment: Moment) -> Manifest:
     groups = {}
     for gid in GROUPS:
         incarnations = tuple(one.incarnation for name, one in sorted(moment.peers.items()) if gid_of(name) == gid)
-        groups[gid] = GroupSpec(tuple(f"127.0.0.1:{20000 + 10 * gid + n}" for n in range(len(incarnations))), incarnations, True)
+        groups[gid] = GroupSpec(
+            tuple(f"127.0.0.1:{20000 + 10 * gid + n}" for n in range(len(incarnations))), incarnations, True
+        )
     return Manifest(play.cluster, groups, shards=4, secret=None, token=None)
 
 
@@ -187,7 +203,9 @@ def lost_entries(group: dict[str, Stored], size: int) -> Iterator[str]:
     for witness in group.values():
         index = max(witness.commit, witness.applied)
         term = witness.terms.get(index)
-        lacking = [name for name, one in group.items() if one.votes and index >= one.base and one.terms.get(index) != term]
+        lacking = [
+            name for name, one in group.items() if one.votes and index >= one.base and one.terms.get(index) != term
+        ]
         if term is not None and 2 * len(lacking) >= size:
             yield from lacking
 
@@ -196,4 +214,6 @@ def forgotten_terms(group: dict[str, Stored]) -> Iterator[str]:
     """A log says that a peer has led a term which it has not reached."""
     for witness in group.values():
         for term, peer in witness.led.items():
-            yield from (name for name, one in group.items() if name.endswith(f"-{peer}") and one.votes and one.term < term)
+            yield from (
+                name for name, one in group.items() if name.endswith(f"-{peer}") and one.votes and one.term < term
+            )

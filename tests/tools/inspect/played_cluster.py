@@ -152,8 +152,15 @@ class _Script:
         _, gid, peer = name.split("-")
         log, state = (MemoryEngine(self.world._disks[name, kind].copy()) for kind in ("log", "state"))
         with log.read() as txn, state.read() as meta:
-            hard, base, entries, applied = read_hard(txn), read_base(txn)[0], list(read_entries(txn)), read_applied(meta)[0]
+            hard, base, entries, applied = (
+                read_hard(txn),
+                read_base(txn)[0],
+                list(read_entries(txn)),
+                read_applied(meta)[0],
+            )
         terms = {at.index: at.term for at in (base, *(entry.id for entry in entries))}
         led = {entry.term: loads(entry.data)[0] for entry in entries if entry.kind is EntryKind.NOOP}
         incarnation = self.cluster.group(int(gid))._incarnations[int(peer)]
-        return Stored(incarnation, hard.term, hard.mode is Mode.VOTER, hard.commit, base.index, applied.index, terms, led)
+        return Stored(
+            incarnation, hard.term, hard.mode is Mode.VOTER, hard.commit, base.index, applied.index, terms, led
+        )

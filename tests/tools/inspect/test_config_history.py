@@ -13,6 +13,7 @@ from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
+    Cancel,
     Change,
     config_key,
     pack_change,
@@ -110,6 +111,45 @@ def test_a_change_that_is_not_committed_says_so(tmp_path: Path) -> None:
     assert "not known to be committed" in run("config-history", directory)[1]
 
 
+def changes(folder: Path) -> list[str]:
+    found = map(json.loads, run("timeline", "--json", folder)[1].splitlines())
+    return [event["text"] for event in found if event["kind"] not in ("leader", "members")][2:]
+
+
+def test_a_change_that_is_cancelled_is_told_so_and_each_of_its_steps_once(tmp_path: Path) -> None:
+    change, decided = Change(SECOND), SECOND.keeping(FIRST, set(MOVED[1:]))
+    installs = change._replace(installs=frozenset(MOVED[:1]))
+    lost_race = Put(NEXT.encode(), pack_change(installs._replace(installs=frozenset(MOVED))), 3)
+    steps = [
+        *(
+            Put(NEXT.encode(), pack_change(one), 2 + n)
+            for n, one in enumerate((installs, installs._replace(cancelled=Cancel.YES)))
+        ),
+        lost_race,
+        in_force(decided, 1),
+        in_force(decided, 1),
+    ]
+    log = [*controllers()[:4], *(command(6 + n, 2, one, time_ms=NOON_MS + 3000 + n) for n, one in enumerate(steps))]
+    for name, last in (("over", 10), ("running", 7)):
+        Made(0, log[: last - 1], last, gid=0).write(tmp_path / name)
+    posted_, *rest = changes(tmp_path / "over")
+    assert posted_.startswith("configuration 2 is posted") and rest == [
+        f"configuration 2: shard {MOVED[0]} may now be installed",
+        "the change to configuration 2 is cancelled: by an operator",
+        f"configuration 2 is in force, without moving shard {MOVED[1]}",
+    ]
+    over, running = history(tmp_path / "over")[1], history(tmp_path / "running")[1]
+    assert (over["finished"], over["cancelled"], over["stayed"]) == (True, "by an operator", MOVED[1:])
+    assert (running["finished"], running["cancelled_ms"]) == (False, NOON_MS + 3001)
+    assert changes(tmp_path / "running")[-1] == "change 2 is not finished"
+    assert "change 2 was cancelled" in run(tmp_path / "over")[1] and "but not over" in run(tmp_path / "running")[1]
+
+
+def test_a_step_that_was_repeated_is_one_event(tmp_path: Path) -> None:
+    Made(0, [noop(2, 2, 0), *(command(index, 2, Freeze(1, 2, 2, ())) for index in (3, 4))], 4).write(tmp_path)
+    assert run("timeline", tmp_path)[1].count("frozen") == 1
+
+
 def test_without_a_controller_it_is_one_line(tmp_path: Path) -> None:
     code, out, err = run("config-history", Made(0).write(tmp_path))
     assert (code, out, err.count("\n")) == (2, "", 1) and "group 0" in err
@@ -156,7 +196,8 @@ def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_
         for number, config in enumerate((FIRST, SECOND), 1):
             past = PastConfig(config, b"\x0a", NOON_MS + 1000 * number, NOON_MS + 1000 * number + 500)
             put = Put(config_key(config.num).encode(), pack_past(past))
-            apply_operation(machine, txn, plain(encode_command(put)), AppliedAt(LogId(0, number)))
+            for one in (put, in_force(config, None)):
+                apply_operation(machine, txn, plain(encode_command(one)), AppliedAt(LogId(0, number)))
     state.close()
     for peer in range(2):
         Made(peer, [noop(2, 2, 0)], 2, gid=1).write(tmp_path)

@@ -35,7 +35,9 @@ def check_cases(plays: list[Play], seeds: range, folder: Path) -> Counter[str]:
         loss, wrong = case.proved()
         suspects = set(verdict.suspects)
         innocent = {name for name in suspects if gid_of(name) not in map(gid_of, case.touched)}
-        minority = case.with_manifest or 2 * len(case.touched) < len(case.names)  # else nothing says which cluster is meant
+        minority = case.with_manifest or 2 * len(case.touched) < len(
+            case.names
+        )  # else nothing says which cluster is meant
         if (loss and verdict.result == "fine") or wrong - suspects or (minority and innocent):
             failures.append("\n".join([f"seed {seed}: {case.told}, wrong are {sorted(wrong)}", *lines(verdict)]))
         seen.update({found.kind for found in verdict.findings if found.severity == "fault"})
@@ -51,12 +53,21 @@ def check_commitment(one: Play) -> None:
         final = {}
         for moment in one.moments:
             for name, peer in moment.peers.items():
-                final |= {at: term for at, term in peer.terms.items() if gid_of(name) == gid and at <= max(peer.commit, peer.applied)}
+                final |= {
+                    at: term
+                    for at, term in peer.terms.items()
+                    if gid_of(name) == gid and at <= max(peer.commit, peer.applied)
+                }
         for moment in one.moments:
             peers = {name: peer for name, peer in moment.peers.items() if gid_of(name) == gid}
             known = commitment_of([moment.folder / name for name in peers], one.cluster.hex(), gid)
             for index, term in {at for peer in peers.values() for at in peer.terms.items() if at[0] in final}:
-                assert known.of((term, index)) != ("no" if final[index] == term else "yes"), (moment.folder, gid, term, index)
+                assert known.of((term, index)) != ("no" if final[index] == term else "yes"), (
+                    moment.folder,
+                    gid,
+                    term,
+                    index,
+                )
 
 
 def test_a_few_mishaps(tmp_path: Path) -> None:
@@ -74,4 +85,14 @@ def test_five_hundred_mishaps(tmp_path: Path) -> None:
     check_commitment(plays[0])
     seen = check_cases(plays, range(500), tmp_path)
     print(sorted(seen.items()))  # noqa: T201
-    assert {"rolled-back", "old-group", "missing", "copy", "misplaced", "foreign", "mixed", "damaged", "replaced"} <= set(seen)
+    assert {
+        "rolled-back",
+        "old-group",
+        "missing",
+        "copy",
+        "misplaced",
+        "foreign",
+        "mixed",
+        "damaged",
+        "replaced",
+    } <= set(seen)

@@ -88,7 +88,9 @@ def test_a_leader_whose_journal_is_lost_is_told_by_its_entry(tmp_path: Path) -> 
 def test_an_entry_that_nobody_has_committed_says_so(tmp_path: Path) -> None:
     freeze = command(10, 3, Freeze(4, 2, 7, ()))
     for peer in range(2):
-        Made(peer, [*LOG, freeze], 9, journal=[note(0, "start", 1), note(1, "stop", 1)]).write(tmp_path)
+        Made(peer, LOG if peer else [*LOG, freeze], 9, journal=[note(0, "start", 1), note(1, "stop", 1)]).write(
+            tmp_path
+        )
     (move,) = [e for e in told(tmp_path) if e["kind"] == "move"]
     assert move["text"] == "shard 4, configuration 2: frozen, for group 7 (not known to be committed)"
 
@@ -155,7 +157,7 @@ def test_the_page_of_a_large_log_is_small() -> None:
     trace = PeerTrace(head, journal=journal, runs=runs)
     shards = [1 + shard % 2 for shard in range(1000)]
     config = Configuration(1, 1, 2, "", None, None, "log", True, {}, shards)
-    text = page([trace] * 3, events([trace]), [config] * 1000)
+    text = page([trace] * 3, events([trace]), [config] * 1000).html()
     assert len(text.encode()) < 2_000_000
     cells = [
         span.text for span in Seen(text).spans if span.text.startswith("has 1 to ") or " to 1000000 of " in span.text

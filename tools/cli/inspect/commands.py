@@ -19,7 +19,7 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import Commands, put_out
-from shardkv.tools.failure import warn
+from shardkv.tools.failure import USAGE, fail, warn
 from shardkv.tools.inspect.scope import scope_of
 from shardkv.tools.inspect.words import Row
 
@@ -154,12 +154,25 @@ def places(command: Callable[..., None]) -> Callable[..., None]:
     @paths
     @wraps(command)
     def with_places(directories: list[Path], **rest: Any) -> None:
-        scope = scope_of(directories)
-        for path in scope.lost:
-            warn(f"{path} is missing or empty: this answer is without it")
-        command(directories=list(scope.places or directories), **rest)
+        command(directories=peer_places(directories), **rest)
 
     return with_places
+
+
+def peer_places(given: list[Path]) -> list[Path]:
+    """See `places`."""
+    scope = scope_of(given)
+    for path in scope.lost:
+        warn(f"{path} is missing or empty: this answer is without it")
+    return list(scope.places or given)
+
+
+def write_page(file: Path, html: str) -> None:
+    """Raises `Failure`."""
+    try:
+        file.write_text(html, encoding="utf-8", errors="backslashreplace")
+    except OSError as error:
+        fail(f"{file} cannot be written: {error.strerror}", USAGE)
 
 
 @contextmanager

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from itertools import pairwise
 from pathlib import Path
 
 import click
 
+from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import places, show
+from shardkv.tools.cli.inspect.commands import paths, peer_places, places, progress_bar, show, write_page
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
 from shardkv.tools.inspect.reader import ask, read_each
@@ -24,7 +25,8 @@ from shardkv.tools.inspect.timeline import (
     one_cluster,
     read_traces,
 )
-from shardkv.tools.inspect.words import Row, clock, ranges, span
+from shardkv.tools.inspect.verdict import compare_group, judge
+from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys
 
 # --- diff ------------------------------------------------------------------------------------------------------------
@@ -39,24 +41,31 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     """Compare the logs of a group's peers: where they agree, lack entries, or have different ones.
 
     It is normal that a peer is behind, or has different entries which are not committed (exit code 0). A difference
-    is fatal (exit code 1) if no crash can explain it: two committed entries at one index, two entries of one term, or
-    a committed entry and one of a later term.
+    is fatal (exit code 1) if no crash can explain it: two committed entries at one index, two entries of one term, a
+    committed entry that a later leader lacked or that no majority has, or a peer that went back in time.
 
-    --merge: an entry that a majority has need not be committed. It is called committed only if a peer has stored that
-    it is.
+    --merge: an entry that a majority has need not be committed. Its state is "committed" if a peer has stored that it is.
+    `committed` (yes, no, unknown) is what all these peers prove together.
 
     \b
     Example: shardkv inspect diff --group 1 shardkv-data
     --json: one object per range: first last state terms missing compacted committed fatal why diverged; with --merge
-    also: first last term state by voters merge; last: entries copies fatal first_difference lasts.
+    also: first last term state by voters committed merge; last: entries copies fatal first_difference lasts findings
+    not_compared.
     """
     merged: list[MergedRange] = []
     copies, worst = _logs(directories, gid)
+    group, faults = compare_group([copy.place for copy in copies])
     done = compare(
         copies,
         lambda found: show([with_old_keys("diff", asdict(found))], as_json, lambda _: _range_line(found)),
         merged.append if merge else None,
+        group.commitment,
     )
+    done.findings = [found.text if found.place == group.place else f"{found.place}: {found.text}" for found in faults]
+    done.fatal = done.fatal or bool(faults)
+    there = {copy.head["peer"] for copy in copies}
+    done.not_compared = [peer_name(group.gid, peer) for peer in range(group.size) if peer not in there]
     show([{**asdict(one), "merge": True} for one in merged], as_json, _merged_line)
     show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, copies)))
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))
@@ -64,32 +73,32 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
 
 def _logs(directories: Sequence[Path], gid: int | None) -> tuple[list[LogCopy], int]:
     """The logs of one group's peers, and the worst exit code of peers that cannot be read."""
+    logs: list[tuple[Path, Row, Iterator[Row]]] = []
 
-    def read(place: Path) -> tuple[Row, Generator[Row, None, None]]:
+    def read(place: Path) -> None:
         answer = ask("sketch", place)
-        return next(answer), answer
-
-    found, worst = read_each(read, directories)
-    logs = []
-    for head, answer in found:
-        if gid not in (None, head["gid"]):
-            answer.close()
-        elif head["store"] == "kvsrv":
+        head = next(answer)
+        if gid in (None, head["gid"]) and head["store"] == "kvsrv":
             warn(f"{head['directory']} belongs to a kvsrv, which has no log")
-        else:
-            logs.append((head, answer))
-    one_cluster([head for head, _ in logs], UNREACHABLE)
-    groups = sorted({head["gid"] for head, _ in logs})
+        elif gid in (None, head["gid"]):
+            logs.append((place, head, answer))
+            if head["gid"] == logs[0][1]["gid"]:
+                return
+        answer.close()  # only the readers of one group stay: a cluster may have hundreds of peers
+
+    _, worst = read_each(read, directories)
+    one_cluster([head for _, head, _ in logs], UNREACHABLE)
+    groups = sorted({head["gid"] for _, head, _ in logs})
     if len(groups) > 1:
         fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", USAGE)
     if len(logs) < 2:
         if worst:
             sys.exit(worst)
         fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", USAGE)
-    names = [head["name"] for head, _ in logs]
+    names = [head["name"] for _, head, _ in logs]
     return [
-        LogCopy(head["name"] if names.count(head["name"]) == 1 else head["directory"], head, _rows(answer))
-        for head, answer in logs
+        LogCopy(head["name"] if names.count(head["name"]) == 1 else head["directory"], place, head, _rows(answer))
+        for place, head, answer in logs
     ], worst
 
 
@@ -121,11 +130,14 @@ def _range_line(found: Range) -> str:
     return text
 
 
+_ON_A_MAJORITY = {"yes": "and so committed", "no": "but not committed", "unknown": "but perhaps not committed"}
+
+
 def _merged_line(found: Row) -> str:
     by = ", ".join(found["by"]) or "no peer"
     text = {
         "committed": f"committed, as stored by {by}",
-        "quorum": f"on a majority of {found['voters']} voters ({by}), but perhaps not committed",
+        "quorum": f"on a majority of {found['voters']} voters ({by}), " + _ON_A_MAJORITY[found["committed"]],
         "compacted": f"compacted at {by}: too few peers have it to compare",
         "short": f"only on {by}, of {found['voters']} voters: the merged log ends before it",
     }[found["state"]]
@@ -141,15 +153,15 @@ def _summary(done: DiffSummary, copies: Sequence[LogCopy]) -> Iterator[str]:
         yield f"{copy.label}: compacted up to {copy.base}, committed {copy.durable}, last {done.lasts[copy.label]}{lag}"
     for one, other in done.copies:
         yield f"COPIES: {one} and {other} are copies of one disk: one of them replaces another peer's"
+    if done.not_compared:
+        yield f"not at hand, and so not compared: {', '.join(done.not_compared)}"
     first = done.first_difference
-    if first is None:
-        yield "no difference"
-        return
-    yield f"the first difference is at index {first.first}: {first.state}"
+    yield "no difference" if first is None else f"the first difference is at index {first.first}: {first.state}"
+    yield from (f"FATAL: {text}" for text in done.findings)
     if done.fatal:
-        yield "FATAL: the logs contradict each other, and no crash explains it"
-    else:
-        yield "nothing fatal: each difference is a peer that is behind, or an uncommitted tail"
+        yield "FATAL: no crash explains this. `shardkv inspect DIR` says what to do"
+    elif first is not None:
+        yield "nothing fatal in these logs: each difference is a peer that is behind, or an uncommitted tail"
 
 
 # --- config-history --------------------------------------------------------------------------------------------------
@@ -168,14 +180,15 @@ def _traces(directories: Sequence[Path]) -> tuple[list[PeerTrace], int]:
 @json_option
 def config_history(directories: Sequence[Path], as_json: bool) -> None:
     """Show each configuration: when it was posted, by which request, which shards moved where, and how long each step
-    took.
+    took. A change that was cancelled or is not finished says so.
 
     DIR is the directory of a controller, or of a cluster. The steps of the moves are in the logs of the shard groups.
 
     \b
     Example: shardkv inspect config-history shardkv-data
     --json: one object per configuration: num posted_ms in_force_ms request client seq source committed groups shards
-    moves_known moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
+    finished cancelled (why, or "") cancelled_ms stayed moves_known
+    moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
     """
     traces, worst = _traces(directories)
     if all(trace.gid for trace in traces):
@@ -189,13 +202,19 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
 
 
 def _config_lines(config: Configuration) -> Iterator[str]:
-    took = "not in force" if config.in_force_ms is None else f"in force {clock(config.in_force_ms)}"
+    took = "not in force" if not config.finished else f"in force {clock(config.in_force_ms)}"
     if config.posted_ms is not None and config.in_force_ms is not None:
         took += f" (after {span(config.in_force_ms - config.posted_ms)})"
     sure = "" if config.committed else ", not known to be committed"
     yield f"configuration {config.num}: posted {clock(config.posted_ms)}, {took}, from the {config.source}{sure}"
     by = f"request {config.request}" if config.request else "no request id"
     yield f"  by {by}" + (f", client {config.client}#{config.seq}" if config.client else "")
+    if config.cancelled:
+        when = f" {clock(config.cancelled_ms)}" if config.cancelled_ms else ""
+        stayed = f"; {named('shard', config.stayed)} did not move" if config.stayed else ""
+        yield f"  cancelled{when}: {safe(config.cancelled)}{stayed}"
+    if not config.finished and config.committed:
+        yield "  the change is not finished: the controllers go on with it while they run"
     if not config.moves_known:
         yield "  its moves are not known: the configuration before it is missing"
     ways: dict[tuple[int, int], list[ShardMove]] = {}
@@ -229,31 +248,33 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
 
 
 @click.command()
-@places
+@paths
 @click.option(
-    "--html", "html_file", type=click.Path(path_type=Path, dir_okay=False), help="Write the timeline to this page."
+    "--html",
+    "html_file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the page of the verdict to this file.",
 )
 @json_option
-def timeline(directories: Sequence[Path], html_file: Path | None, as_json: bool) -> None:
+def timeline(directories: list[Path], html_file: Path | None, as_json: bool) -> None:
     """Show elections, configurations, starts, stops and crashes of all peers, in the order of their wall clocks.
 
-    A crash writes nothing. It is shown at the peer's last sign of life, with the time of its next start. If a clock
-    went back, or two clocks differ, the order may be wrong: this is shown too, and the exit code is 1.
+    A crash writes nothing. It is shown at the peer's last sign of life, with the time of its next start. An error that
+    ended a peer comes from its own log. If a clock went back, or two clocks differ, the order may be wrong: this is shown
+    too, and the exit code is 1.
 
     \b
     Example: shardkv inspect timeline shardkv-data --html timeline.html
     --json: one object per event: time_ms peer gid kind term text other index until_ms boot; the last four if known.
     """
-    traces, worst = _traces(directories)
+    traces, worst = _traces(peer_places(directories))
     found = events(traces)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
-        from shardkv.tools.inspect.timeline_page import page
+        from shardkv.tools.inspect.verdict_page import verdict_page
 
-        try:
-            html_file.write_text(page(traces, found, configurations(traces)), encoding="utf-8")
-        except OSError as error:
-            fail(f"{html_file} cannot be written: {error.strerror}", USAGE)
+        with progress_bar("checking, then the page") as progress:
+            write_page(html_file, verdict_page(judge(directories, progress), traces, found, progress).html())
         click.echo(f"{html_file}: {len(traces)} peers, {len(found)} events", err=as_json)
     if as_json or html_file is None:
         show((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
@@ -261,7 +282,8 @@ def timeline(directories: Sequence[Path], html_file: Path | None, as_json: bool)
 
 
 def _event_line(event: Row) -> str:
-    return f"{clock(event['time_ms']):<23}  {event['peer']:<12} {event['term']:>5}  {event['kind']:<13} {event['text']}"
+    when, term = clock(event["time_ms"]), event["term"] or "-"
+    return safe(f"{when:<23}  {event['peer']:<12} {term:>5}  {event['kind']:<13} {event['text']}")
 
 
 @click.command(name="shiviz")

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import paths, progress_bar
+from shardkv.tools.cli.inspect.commands import paths, progress_bar, write_page
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.findings import Verdict
 from shardkv.tools.inspect.scope import scope_of
@@ -22,8 +22,14 @@ from shardkv.tools.inspect.words import safe
 
 @click.command()
 @paths
+@click.option(
+    "--html",
+    "html_file",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Also write a page with the verdict, the timeline and the entries of the logs, with their keys and values.",
+)
 @json_option
-def verdict(directories: list[Path], as_json: bool) -> None:
+def verdict(directories: list[Path], html_file: Path | None, as_json: bool) -> None:
     """Say what happened to a cluster, a peer or a folder, and what to do next. `shardkv inspect DIR` is the same.
 
     It checks every record, compares the peers of each group, and the groups with the configuration and with each other.
@@ -44,6 +50,11 @@ def verdict(directories: list[Path], as_json: bool) -> None:
     else:
         for line in lines(found):
             click.echo(_fitted(safe(line)))
+    if html_file is not None:
+        from shardkv.tools.inspect.verdict_page import traces_of, verdict_page
+
+        with progress_bar("the page") as progress:
+            write_page(html_file, verdict_page(found, traces_of(found), progress=progress).html())
     sys.exit(_exit_code(found, directories))
 
 

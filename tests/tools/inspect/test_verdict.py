@@ -1,0 +1,225 @@
+"""`shardkv inspect DIR`: each kind of loss, what only looks like one, and the command around it."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import zlib
+from base64 import urlsafe_b64decode
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import shardkv
+from shardkv.protocol import Put
+from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_hard, write_hard
+from shardkv.raftlog.types import LogId, Mode
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.reader import ask
+from shardkv.tools.inspect.verdict import judge
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
+from tests.tools.seen import Seen
+
+LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
+
+
+def write(folder: Path, *peers: Made) -> list[Path]:
+    return [peer.write(folder) for peer in peers]
+
+
+def faults(*paths: Path) -> list[tuple[str, tuple[str, ...]]]:
+    return [(found.kind, found.suspects) for found in judge(paths).findings if found.severity == "fault"]
+
+
+def set_hard(directory: Path, **fields: Any) -> None:
+    with closing(LmdbEngine.open(directory / "log", LOG_TABLES, None)) as log, log.write() as txn:
+        write_hard(txn, replace(read_hard(txn), **fields))
+
+
+def own_log(folder: Path, name: str, *lines: dict[str, Any] | str) -> None:
+    (folder / "logs").mkdir(exist_ok=True)
+    texts = (line if isinstance(line, str) else json.dumps({"time": NOON_MS + 50, **line}) for line in lines)
+    (folder / "logs" / f"{name}.jsonl").write_text("\n".join(texts))
+
+
+# --- rollback --------------------------------------------------------------------------------------------------------
+
+
+def test_a_committed_entry_on_one_disk_of_three_is_a_loss_for_all_three_commands(tmp_path: Path) -> None:
+    write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG[:4], 4))
+    code, out, _ = run(tmp_path)
+    assert code == 1 and "committed entries 6 to 9 are not on a majority" in out
+    assert "Do not start server-1-1 and server-1-2 together" in out
+    for verb in ("verify", "diff"):
+        code, out, _ = run(verb, tmp_path)
+        assert code == 1 and "not on a majority" in out and not re.search(r": fine$|nothing fatal", out, re.MULTILINE)
+
+
+def test_a_peer_that_knows_its_loss_is_no_suspect(tmp_path: Path) -> None:
+    peers = write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG[:4], 4))
+    set_hard(peers[1], mode=Mode.RECOVERING, recover_to=LogId(2, 9), highest=LogId(2, 9))
+    assert faults(tmp_path) == []
+    set_hard(peers[1], recover_to=LogId(2, 7), highest=LogId(2, 7))
+    assert faults(tmp_path) == [("rolled-back", ("server-1-2",))]
+
+
+def test_the_only_witness_counts_although_its_state_is_gone(tmp_path: Path) -> None:
+    peers = write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG[:4], 4))
+    shutil.rmtree(peers[0] / "state")
+    assert faults(tmp_path) == [("missing", ("server-1-0",)), ("rolled-back", ("server-1-1", "server-1-2"))]
+
+
+def test_a_peer_in_an_earlier_term_than_it_has_led_went_back(tmp_path: Path) -> None:
+    write(tmp_path, Made(0), Made(1, LOG, 9), Made(2, LOG, 9))
+    assert faults(tmp_path) == [("rolled-back", ("server-1-0",))]
+    assert "Do not start server-1-0" in run(tmp_path)[1]
+
+
+def test_a_leader_that_no_majority_remembers_shows_a_lost_vote(tmp_path: Path) -> None:
+    write(tmp_path, Made(0, LOG), Made(1), Made(2))
+    assert faults(tmp_path) == [("rolled-back", ("server-1-1", "server-1-2"))]
+
+
+def test_an_entry_of_a_later_term_beside_a_committed_one_is_no_fault_after_figure_8(tmp_path: Path) -> None:
+    """Entry 2:2 was committed by the leader of term 4. The leader of term 3 never had it."""
+    kept = [noop(2, 2, 0), noop(3, 4, 0)]
+    peers = write(tmp_path, Made(0, kept, 3), Made(1, kept, 2), Made(2, [noop(2, 3, 2)]))
+    assert faults(tmp_path) == [] and run("diff", tmp_path)[0] == 0
+    shutil.rmtree(peers[2])
+    Made(2, [noop(2, 5, 2)]).write(tmp_path)
+    assert "forked" in dict(faults(tmp_path)) and run("diff", tmp_path)[0] == 1
+
+
+@pytest.mark.parametrize("catches_up", [True, False])
+def test_running_peers_that_were_read_early_are_read_again(tmp_path: Path, catches_up: bool) -> None:
+    peers = write(tmp_path, Made(1, LOG[:3], 4), Made(2, LOG[:3], 4), Made(0, LOG, 9))
+    with ExitStack() as stack:
+        logs = [stack.enter_context(closing(LmdbEngine.open(peer / "log", LOG_TABLES, None))) for peer in peers]
+
+        def progress(done: int, total: int) -> None:
+            if catches_up and done == total:
+                with logs[0].write() as txn:
+                    append_entries(txn, LOG[3:], append=False)
+
+        assert (judge(peers, progress).result == "faulty") != catches_up
+
+
+def test_entries_are_compared_across_the_parts_of_their_digests(tmp_path: Path) -> None:
+    log = [noop(2, 2, 0), *commands(3, 9000, 2)]
+    other = [*log[:8500], command(8502, 2, time_ms=1), *log[8501:]]
+    write(tmp_path, Made(0, log, 9), Made(1, other, 9, compact=LogId(2, 5)))
+    assert "entry 8502 at " in judge([tmp_path / "server-1-0", tmp_path / "server-1-1"]).findings[0].text
+
+
+def test_the_last_release_gets_the_answer_that_it_asks_for(tmp_path: Path) -> None:
+    *_, answer = ask("verify", Made(0, LOG, 7).write(tmp_path), compared=True)
+    assert (answer["first"], len(answer["digests"]), answer["findings"]) == (1, 7 * 16, [])
+
+
+# --- members, halves and the peers' own logs -------------------------------------------------------------------------
+
+
+@pytest.fixture
+def cluster(cluster_directory: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(cluster_directory, tmp_path / "data"))
+
+
+@pytest.mark.process
+def test_a_real_cluster_is_fine_until_directories_are_lost(cluster: Path) -> None:
+    shutil.copytree(cluster / "server-1-2", cluster / "server-1-2.replaced")
+    code, out, _ = run(cluster, "--json")
+    told = json.loads(out)
+    assert (code, told["result"], told["configuration"], len(told["peers"])) == (0, "fine", 1, 4)
+    shutil.rmtree(cluster / "server-1-0")
+    assert "shardkv peer replace server-1-0" in run(cluster)[1]
+    shutil.rmtree(cluster / "server-1-1")
+    (cluster / "server-1-1").mkdir()
+    for verb in ("verdict", "verify"):
+        code, out, _ = run(verb, cluster)
+        assert (
+            code == 1 and "server-1-0 is missing" in out and "server-1-1 is empty" in out and "peer replace" not in out
+        )
+    assert run("timeline", cluster)[2].count("is missing or empty") == 2
+
+
+@pytest.mark.process
+def test_a_machine_of_a_larger_cluster_has_lost_nobody(cluster: Path) -> None:
+    for name in ("server-1-0", "server-1-1"):
+        shutil.rmtree(cluster / name)
+    (cluster / "cluster.toml").unlink()
+    code, out, _ = run(cluster)
+    assert code == 3 and "not compared: server-1-0 and server-1-1" in out and "Fine" not in out
+    assert run("verify", cluster)[0] == run(cluster / "server-1-2")[0] == 0
+    assert judge([cluster / "server-1-2"]).result == "partial"
+
+
+@pytest.mark.process
+def test_a_disk_that_knows_fewer_starts_than_the_peers_own_log_went_back(cluster: Path) -> None:
+    own_log(cluster, "server-1-1", {"event": "recovered", "boot": 7, "term": 2})
+    assert faults(cluster) == [("rolled-back", ("server-1-1",))]
+
+
+def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
+    new, old = Made(0, LOG, 9, compact=LogId(2, 8)).write(tmp_path), Made(0, LOG[:2], 2).write(tmp_path / "old")
+    shutil.rmtree(new / "log")
+    assert "log/ is missing" in run("info", new)[2] and faults(new) == [("missing", ("server-1-0",))]
+    shutil.copytree(old / "log", new / "log")
+    assert "log/ is older than state/" in run("verify", new)[1] and faults(new) == [("mixed", ("server-1-0",))]
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        [{"event": "error", "text": "the disk is on fire", "exit": 3}, "shardkv serve: the disk is on fire"],
+        ["Traceback (most recent call last):", '  File "a.py", line 1, in f', "OSError: the disk is on fire"],
+    ],
+)
+def test_why_a_peer_died_comes_from_its_own_log(tmp_path: Path, end: list[Any]) -> None:
+    peer = Made(0, LOG, 9, journal=[note(0, "start", 1)]).write(tmp_path)
+    start = [{"event": "imported"}, {"event": "recovered", "boot": 0}]
+    own_log(tmp_path, peer.name, *start, *end)
+    code, out, _ = run(peer)
+    assert code == 1 and "the disk is on fire" in out
+    (crash,) = (line for line in run("timeline", peer)[1].splitlines() if "crash" in line or "error" in line)
+    assert "the disk is on fire" in crash
+    own_log(tmp_path, peer.name, *start, *end, *start)
+    assert faults(peer) == []
+
+
+# --- the command -----------------------------------------------------------------------------------------------------
+
+
+def test_a_folder_is_fine(tmp_path: Path) -> None:
+    with shardkv.open_sync(tmp_path / "folder") as kv:
+        kv.put("key", b"value")
+    code, out, _ = run(tmp_path / "folder", "--html", tmp_path / "page.html")
+    assert code == 0 and out.startswith("Fine") and "Fine" in Seen((tmp_path / "page.html").read_text()).words
+
+
+def test_a_word_is_a_command_before_it_is_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    shutil.copytree(Made(0, LOG, 9).write(tmp_path), "log")
+    assert [run(*words)[0] for words in (["log"], ["./log"], ["server-1-0"], ["--json", "server-1-0"])] == [2, 0, 0, 0]
+    code, _, err = run("verfy", "server-1-0")
+    assert code == 2 and "No such command 'verfy'" in err and "'verify'" in err
+    code, out, _ = run("./nowhere")
+    assert code == 3 and out.startswith("Nothing could be checked")
+
+
+def test_the_page_begins_with_the_verdict_and_has_every_entry_as_text(tmp_path: Path) -> None:
+    evil = command(10, 2, Put(b"</script><b>", b"value"))
+    write(tmp_path, Made(0, [*LOG, evil], 10), Made(1, LOG, 9, journal=[note(0, "start", 1)]), Made(2, LOG, 9))
+    shutil.copytree(tmp_path / "server-1-0", tmp_path / "<i>copy")
+    assert run(tmp_path, "--html", tmp_path / "page.html")[0] == 1
+    html = (tmp_path / "page.html").read_text()
+    words = Seen(html).words
+    assert words.index("Faulty") < words.index("<i>copy") < words.index("Do not start") < words.index("Peers over time")
+    logs = json.loads(re.search(r'type="application/json">(.*?)</script>', html)[1])
+    assert len(logs["blocks"]) == 2, "equal blocks are there once"
+    texts = json.loads(zlib.decompress(urlsafe_b64decode(logs["blocks"][logs["lanes"]["server-1-0"]["blocks"]["0"]])))
+    assert list(texts) == [str(index) for index in range(1, 11)] and "</script><b>" in texts["10"]
