@@ -18,6 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 import shardkv
+from shardkv.tools import stories
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.settings import need_manifest
@@ -149,6 +150,8 @@ def parse(words: list[str]) -> None:
     command: click.Command | None = cli
     context = None
     while isinstance(command, click.Group):
+        if command.name == "inspect" and Path(words[0]).name in (*stories.STORIES, "shardkv-data"):
+            words = ["verdict", *words]
         name, *words = words
         command = command.get_command(click.Context(command), name)
         assert command is not None, name
@@ -188,7 +191,9 @@ def test_the_api_page_has_every_name_of_the_client() -> None:
 def sections() -> list[tuple[str, str]]:
     """Each accident is a story of its own; docs/inspect-state.md uses one."""
     found = [("inspect-state.md", PAGES["inspect-state.md"])]
-    return found + [(text.splitlines()[0], text) for text in PAGES["what-happened.md"].split("\n## ")[1:]]
+    return found + [
+        (text.splitlines()[0], text) for text in PAGES["what-happened.md"].split("\n## ")[1:] if "```" in text
+    ]
 
 
 @pytest.mark.parametrize("story", [text for _, text in sections()], ids=[name for name, _ in sections()])

@@ -112,12 +112,11 @@ def no_state_left(group: Group) -> Iterator[Finding]:
         yield Finding("fault", "no-state", group.place, text, tuple(stateless), (), cause, advice)
 
 
-def crashes(groups: Iterable[Group]) -> Iterator[Finding]:
+def crashes(groups: Iterable[Group], places: int) -> Iterator[Finding]:
     """The peers that neither run nor have stopped in good order."""
-    logs = [log for group in groups for log in group.logs]
-    ended = [log for log in logs if log.facts.journal and not log.facts.running]
+    ended = [log for group in groups for log in group.logs if log.facts.journal and not log.facts.running]
     if crashed := [log.label for log in ended if log.facts.journal[-1].name != "stop"]:
-        who = f"all {len(logs)} peers" if len(crashed) == len(logs) > 1 else listed(crashed)
+        who = f"all {places} peers" if len(crashed) == places > 1 else listed(crashed)
         yield Finding("note", "crashed", TOGETHER, f"{who} crashed or got killed: no stop is recorded")
 
 

@@ -59,7 +59,7 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
             one for one in peer_check.own_log(disk, words[disk.place]) if one.kind == "died" or one.place not in proved
         )
     found += [*_unchecked(scope, members, found), *change_notes(members.groups, known)]
-    found += peer_check.crashes(members.groups.values())
+    found += peer_check.crashes(members.groups.values(), len(disks))
     faulty = {one.place for one in between}
     found += (
         note for group in members.groups.values() if group.place not in faulty for note in peer_check.notes(group)

@@ -161,7 +161,7 @@ def _summary(done: DiffSummary, copies: Sequence[LogCopy]) -> Iterator[str]:
     if done.fatal:
         yield "FATAL: no crash explains this. `shardkv inspect DIR` says what to do"
     elif first is not None:
-        yield "nothing fatal in these logs: each difference is a peer that is behind, or an uncommitted tail"
+        yield "nothing fatal: each difference is a peer that is behind, or an uncommitted tail"
 
 
 # --- config-history --------------------------------------------------------------------------------------------------
