@@ -37,10 +37,10 @@ ELSEWHERE = {
 }
 """Pages whose commands another test runs."""
 
-STORIES = ("what-happened.md", "inspect-state.md")
+STORIES = ("what-happened.md",)
 """Pages on simulated accidents, which are the same each time: what the commands say is compared, too."""
 
-CLUSTER = ("inspect-history.md", "inspect-log.md", "healing.md", "inspect-portable.md", "changes.md")
+CLUSTER = ("inspect.md", "healing.md", "backup.md", "changes.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
 NEEDS = {"powercut.md": "strace", "testing-servers.md": "strace"}
@@ -189,8 +189,8 @@ def test_the_api_page_has_every_name_of_the_client() -> None:
 
 
 def sections() -> list[tuple[str, str]]:
-    """Each accident is a story of its own; docs/inspect-state.md uses one."""
-    found = [("inspect-state.md", PAGES["inspect-state.md"])]
+    """Each accident is a story of its own; docs/inspect.md uses one until its section on running peers."""
+    found = [("inspect.md", PAGES["inspect.md"].partition("\n## Running peers")[0])]
     return found + [
         (text.splitlines()[0], text) for text in PAGES["what-happened.md"].split("\n## ")[1:] if "```" in text
     ]

@@ -100,6 +100,7 @@ PLANTS: list[tuple[Rule, Files, str]] = [
     (imports_go_down, {"shardkv/a.py": HEAD + "from shardkv import ctrler\n"}, "shardkv/a.py:2:"),
     (imports_go_down, {"tools/a.py": HEAD + "import tests.x\n"}, "tools/a.py:2:"),
     (imports_go_down, {"tools/a.py": HEAD + "from shardkv import testing\n"}, "tools/a.py:2:"),
+    (imports_go_down, {"tools/a.py": HEAD + "from shardkv import disks\n"}, "tools/a.py:2:"),
     (imports_go_down, {"shardkv/a.py": HEAD + "from shardkv.testing import x\n"}, "shardkv/a.py:2:"),
     (
         imports_go_down,

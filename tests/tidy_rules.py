@@ -16,9 +16,11 @@ from pathlib import Path
 
 # From the ground up. A house imports itself and the floors below it.
 HOUSES = ("store", "raftlog", "shardkv", "ctrler", "tools")
-# The one module that is higher than its folder. Users import our test tools by this name, so it has to be in shardkv/, but
+# A module that is higher than its folder. Users import our test tools by this name, so it has to be in shardkv/, but
 # it only collects names from tools/. Nobody below may import it.
 TESTING = "shardkv.testing"
+# The same for the names that read disks. The rules treat it as they do that module.
+DISKS = "shardkv.disks"
 # `python -m shardkv` starts the command line, so this module is a part of tools/.
 MAIN = "shardkv.__main__"
 # The same for the module that brings back the first release's import names. It counts as a part of tools/.
@@ -93,7 +95,7 @@ class Import:
     def house(self) -> str:
         """The house that the module belongs to; of a module that is not ours its top-level name."""
         parts = [*self.module.split("."), self.name or ""]
-        if ".".join(parts[:2]) == TESTING:
+        if ".".join(parts[:2]) in (TESTING, DISKS):
             return TESTING
         if ".".join(parts[:2]) == LEGACY:
             return "tools"
@@ -120,7 +122,7 @@ class Source:
     def house(self) -> str:
         if self.module == MAIN:
             return "tools"
-        return {TESTING: TESTING, LEGACY: "tools"}.get(self.module, self.top)
+        return {TESTING: TESTING, DISKS: TESTING, LEGACY: "tools"}.get(self.module, self.top)
 
     @property
     def module(self) -> str:

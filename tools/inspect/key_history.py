@@ -193,7 +193,7 @@ def _in_order(group: KeyHistory) -> Iterator[tuple[tuple[int, int, int], Row]]:
 
 
 def _groups_lacking(controllers: Sequence[Path], groups: dict[int, KeyHistory], shard: int) -> Iterator[str]:
-    """The groups that have had the shard, and of which no peer has answered."""
+    """The groups that a configuration gives the shard to, and of which no peer has answered."""
     from shardkv.tools.inspect.timeline import configurations, read_trace
 
     traces = []
@@ -204,4 +204,4 @@ def _groups_lacking(controllers: Sequence[Path], groups: dict[int, KeyHistory], 
     if not known:
         yield "no controller at hand has a configuration, so other groups may have had the shard too"
     for gid in sorted({gid for config in known for gid in config.shards[shard : shard + 1]} - {0, *groups}):
-        yield f"group {gid} has had the shard, and none of its peers can be read here"
+        yield f"a configuration gives the shard to group {gid}, and none of its peers can be read here"

@@ -61,7 +61,7 @@ class Narrator:
         try:
             if entry.kind is EntryKind.NOOP:
                 leader, boot = array(loads(entry.data), 2)
-                return [safe(f"noop: peer {leader} leads, in its start number {boot}")]
+                return [safe(f"noop from leader {leader}, in its start number {boot}")]
             if entry.kind is EntryKind.MEMBERSHIP:
                 members = unpack_membership(loads(entry.data))
                 learners = f", {named('learner', (one.id for one in members.learners))}" if members.learners else ""

@@ -17,6 +17,7 @@ from shardkv.tools.inspect.export import export_peer
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, noop
 from tests.tools.inspect.played_peer import Past, make_past
+from tests.tools.inspect.test_config_history import FIRST, in_force, posted
 
 NEW = p.summary_without_source
 
@@ -49,14 +50,11 @@ def test_a_key_is_followed_from_group_to_group_whatever_the_clocks_say(tmp_path:
 
 
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
-    from tests.tools.inspect.test_config_history import FIRST, in_force, posted
-
     Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
     Made(0, log(), 2, gid=9).write(tmp_path)
     (limit,) = told(tmp_path, "k")[1]["limits"]
-    assert (
-        limit == f"group {FIRST.shards[FIRST.shard_of('k')]} has had the shard, and none of its peers can be read here"
-    )
+    gid = FIRST.shards[FIRST.shard_of("k")]
+    assert limit == f"a configuration gives the shard to group {gid}, and none of its peers can be read here"
 
 
 def test_the_other_peers_decide_what_is_committed(tmp_path: Path) -> None:

@@ -1,0 +1,17 @@
+"""Read the disks of a cluster from Python: what `shardkv inspect` shows, for tests and tools. See `docs/inspect.md`.
+
+    open          opens the directory of a cluster, a peer or a folder, and returns `Disks`
+    Disks         its peers, its configurations, and the `Verdict` with its `Finding`s
+    Peer          its log as `Entry`s with their `Operation`s, and its `State` at an index
+    DiskError     something cannot be read
+
+The peers may be stopped or running. Other processes read the files, so a damaged one cannot kill the caller. All calls
+block. In Trio, use `trio.to_thread.run_sync` if other tasks must go on meanwhile.
+"""
+
+from __future__ import annotations
+
+from shardkv.tools.inspect.api import DiskError, Disks, Entry, Operation, Peer, State, Verdict, open
+from shardkv.tools.inspect.findings import Finding
+
+__all__ = ["DiskError", "Disks", "Entry", "Finding", "Operation", "Peer", "State", "Verdict", "open"]

@@ -1,0 +1,236 @@
+"""The classes of `shardkv.disks`. They ask the same questions as the commands, and turn the answers into values."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import MappingProxyType
+from typing import Literal
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
+from shardkv.raftlog.codec import CodecError
+from shardkv.tools.failure import Failure
+from shardkv.tools.inspect.beside import AtHand, heading_of
+from shardkv.tools.inspect.findings import Finding
+from shardkv.tools.inspect.reader import Unreadable, ask, log_lines
+from shardkv.tools.inspect.scope import scope_of
+from shardkv.tools.inspect.timeline import configurations, one_cluster, read_trace
+from shardkv.tools.inspect.verdict import judge
+from shardkv.tools.inspect.words import Row
+
+
+class DiskError(Exception):
+    """Something cannot be read: it is missing, damaged or compacted. The text says what."""
+
+
+@contextmanager
+def _disk_errors() -> Iterator[None]:
+    try:
+        yield
+    except (Failure, CodecError) as error:
+        raise DiskError(str(error)) from None
+
+
+@dataclass(frozen=True)
+class Operation:
+    """An operation in the log. That does not mean that it took effect: a conditional put may have been refused."""
+
+    command: str
+    """Its name, such as ``"put"``, ``"delete"``, ``"transact"`` or ``"freeze"``. Later releases may add names."""
+    keys: tuple[bytes, ...]
+    """The keys that it names, each once."""
+    value: bytes | None
+    """The value of a put."""
+    client: str | None
+    """The client of its session, in hex. None if it has no session."""
+    seq: int | None
+    """Its number in that session."""
+    token: str | None
+    """Who has sent it: the id of a token in hex, ``"admin"`` for the operator's token, ``"peer"`` for the cluster's secret,
+    ``"self"`` for the leader itself, or ``""`` in a cluster without tokens. None in entries below level 3."""
+    text: str
+    """The operation in words, for people. A later release may use other words."""
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An entry of a log."""
+
+    index: int
+    """Its place in the log, from 1."""
+    term: int
+    """The term of the leader that wrote it."""
+    time_ms: int | None
+    """The group's time, in ms since 1970. None if the entry has none."""
+    kind: str
+    """``"command"``, ``"noop"`` or ``"membership"``."""
+    committed: bool | None
+    """As all peers in the same directory show it: True, False if it can never be, None if that is not known."""
+    operations: tuple[Operation, ...]
+    """Those of a command entry, in order."""
+    text: str
+    """The entry in words, one line for each operation."""
+
+
+@dataclass(frozen=True)
+class State:
+    """What a peer holds at one index of its log."""
+
+    index: int | None
+    """The last entry that is applied. None for a folder or a kvsrv, which have no log."""
+    values: Mapping[bytes, tuple[bytes, int]]
+    """The value and the version of each key, in order of the keys. Also of shards that are frozen or still arriving."""
+    configuration: ShardConfig | None
+    """Of a controller: the configuration in force. None before the first one, and for other peers."""
+    next_configuration: ShardConfig | None
+    """Of a controller: the goal of a change that has not ended. None if there is none."""
+
+
+@dataclass(frozen=True)
+class Peer:
+    """A peer's directory. The attributes are as of `open`; the methods read the disk when they are called."""
+
+    name: str
+    """The name of its directory, such as ``"server-1-0"``."""
+    directory: Path
+    """Where it is."""
+    gid: int
+    """Its group. The controllers are group 0."""
+    running: bool
+    """Whether a process uses the directory."""
+    term: int
+    """Its stored term, 0 if it has no log."""
+    last: int
+    """The last index of its log, 0 if it has none."""
+
+    def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
+        """The entries from `first` to `last` that the log still has, in order. If some are damaged, it yields all others
+        and then raises `DiskError`."""
+        with _disk_errors():
+            peer = AtHand(self.directory)
+            known = peer.options(None)
+            for block in log_lines(self.directory, "jsonl", first=first, last=last, in_hex=True, exact=True, **known):
+                for line in block["text"].splitlines():
+                    yield _entry(json.loads(line), peer)
+
+    def state(self, index: int | None = None, *, prefix: bytes = b"") -> State:
+        """The state after the entry at `index`, committed or not; by default after all that are certainly committed. Only
+        keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is beyond
+        the log, or compacted and in no kept export."""
+        if index is not None and index < 0:
+            raise ValueError(f"an index is 0 or more, not {index}")
+        with _disk_errors():
+            head = heading_of(self.directory)
+            has_log, is_controller = head["store"] != "kvsrv", head["gid"] == 0 and head["cluster"].strip("0") != ""
+            options = AtHand(self.directory).options(None, through_log=has_log)
+            options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
+            if index is None:
+                at, *rows, end = ask("scan", self.directory, through_log=has_log, **options)
+            else:
+                options |= {"to": str(index), "export": None, "uncommitted": True, "key": None}
+                at, *rows, end = ask("replay", self.directory, **options)
+            for wrong in end.get("unreadable", ()):
+                raise DiskError(f"{self.directory}: {wrong}")
+            values = {bytes.fromhex(row["key"]): (bytes.fromhex(row["value"]), row["version"]) for row in rows}
+            wanted = MappingProxyType({key: found for key, found in values.items() if key.startswith(prefix)})
+            return State(at["at"] and at["at"][1], wanted, *_configurations(values if is_controller else {}))
+
+
+def _entry(row: Row, peer: AtHand) -> Entry:
+    operations = tuple(map(_operation, row.get("operations", ())))
+    committed = {"yes": True, "no": False, "unknown": None}[peer.fate(row["term"], row["index"])]
+    text = row.get("text") or "\n".join(operation.text for operation in operations)
+    return Entry(row["index"], row["term"], row["time_ms"] or None, row["kind"], committed, operations, text)
+
+
+def _operation(row: Row) -> Operation:
+    keys = tuple(dict.fromkeys(_keys([row])))
+    value = bytes.fromhex(row["value"]) if row["command"] == "put" else None
+    return Operation(row["command"], keys, value, row.get("client"), row.get("seq"), row.get("token"), row["text"])
+
+
+def _keys(parts: Iterable[Row]) -> Iterator[bytes]:
+    for part in parts:
+        if "key" in part:
+            yield bytes.fromhex(part["key"])
+        for name in ("checks", "steps", "otherwise"):
+            yield from _keys(part.get(name, ()))
+
+
+def _configurations(records: Mapping[bytes, tuple[bytes, int]]) -> tuple[ShardConfig | None, ShardConfig | None]:
+    current, change = records.get(CURRENT.encode()), records.get(NEXT.encode())
+    config = None if current is None else unpack_config(current[0])
+    goal = None if change is None else unpack_change(change[0]).config
+    return config, goal if goal is not None and (config is None or goal.num > config.num) else None
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What the disks say together, as `shardkv inspect DIR` prints it."""
+
+    result: Literal["fine", "partial", "faulty"]
+    """``"fine"`` only if everything was seen and checked; ``"partial"`` if there is no fault in what could be."""
+    findings: tuple[Finding, ...]
+    """The faults come first, and the notes last."""
+    suspects: tuple[str, ...]
+    """The names of the directories that a fault points to."""
+
+
+@dataclass(frozen=True)
+class Disks:
+    """The directory of a cluster, a peer or a folder. Nothing stays open, so there is nothing to close."""
+
+    directory: Path
+    """What was opened."""
+    peers: Mapping[str, Peer] = field(hash=False)
+    """The peers that can be read, by name."""
+    unreadable: Mapping[str, str] = field(hash=False)
+    """The others, also those whose directory is missing: the reason by name."""
+
+    def configurations(self) -> tuple[ShardConfig, ...]:
+        """The configurations that have been in force, oldest first, as the controllers' disks show them. Raises
+        `DiskError` if no controller can be read."""
+        traces, why = [], f"{self.directory} has no controller that can be read"
+        for peer in self.peers.values():
+            try:
+                traces += [read_trace(peer.directory)] if peer.gid == 0 else []
+            except Unreadable as error:
+                why = error.message
+        if not traces:
+            raise DiskError(why)
+        return tuple(
+            ShardConfig(one.num, tuple(one.shards), {int(gid): tuple(names) for gid, names in one.groups.items()})
+            for one in configurations(traces)
+            if one.finished
+        )
+
+    def verdict(self) -> Verdict:
+        """Check every record, and compare the peers. What cannot be read is a finding, not an error."""
+        found = judge([self.directory])
+        return Verdict(found.result, found.findings, found.suspects)
+
+
+def open(directory: str | os.PathLike[str]) -> Disks:
+    """Open the directory of a cluster, of one peer, or of `shardkv.open`. Raises `DiskError` if it is none of these, or has
+    peers of several clusters. Peers that are damaged or missing are no error: they are in `Disks.unreadable`."""
+    path = Path(directory).absolute()
+    scope = scope_of([path])
+    peers, unreadable, heads = {}, {lost.name: f"{lost} is missing or empty" for lost in scope.lost}, []
+    for place in scope.places:
+        try:
+            heads.append(head := heading_of(place))
+        except Unreadable as error:
+            if place == path and not any((path / part).is_dir() for part in ("log", "state")):
+                raise DiskError(error.message) from None
+            unreadable[place.name] = error.message
+            continue
+        peers[place.name] = Peer(place.name, place, head["gid"], head["running"], head["term"], head["last"][1])
+    with _disk_errors():
+        one_cluster(heads, 0)
+    return Disks(path, MappingProxyType(peers), MappingProxyType(unreadable))
