@@ -64,6 +64,7 @@ class FileSizes:
     size_bytes: int
     needed_bytes: int
     map_bytes: int
+    page_bytes: int
 
 
 def read_file_sizes(path: Path) -> FileSizes:
@@ -81,7 +82,7 @@ def read_file_sizes(path: Path) -> FileSizes:
             stream.fileno()
         ).st_size  # read last, because the owner extends the file before it writes a meta page
     _, last, _, map_bytes = max(metas)
-    return FileSizes(size, (last + 1) * page, map_bytes)
+    return FileSizes(size, (last + 1) * page, map_bytes, page)
 
 
 _HEAD_BYTES = 160
@@ -98,7 +99,7 @@ _PAGE_SIZES = [1 << bits for bits in range(8, 17)]
 def _read_meta(head: bytes, number: int, file: Path) -> tuple[int, int, int, int]:
     """(transaction number, last page, page size, size of the map) of a meta page."""
     if len(head) < _HEAD_BYTES:
-        raise DamagedFile(f"{file} is damaged: it ends inside its meta page {number}")
+        raise DamagedFile(f"{file} is damaged: it was cut off, and ends inside its meta page {number}")
     flags = struct.unpack_from("=H", head, 10)[0]
     magic, version = struct.unpack_from("=II", head, 16)
     if not flags & _META_FLAG or magic != _META_MAGIC:
@@ -134,9 +135,13 @@ def check_pages(path: Path, trusted: Callable[[Path], bool] = lambda path: False
     if shape.size_bytes >= shape.needed_bytes:
         return None
     if not trusted(path) and (wrong := verify_pages(path)):
-        sizes = f"{shape.size_bytes} bytes of {shape.needed_bytes}"
-        raise DamagedFile(f"{path / DATA_FILE} is damaged: it was cut off, and has {sizes}: {wrong[0]}")
+        raise DamagedFile(f"{path / DATA_FILE} is damaged: {cut_off(shape)}: {wrong[0]}")
     return shape.size_bytes
+
+
+def cut_off(shape: FileSizes) -> str:
+    """The words for a file that is too short."""
+    return f"it was cut off, and has {shape.size_bytes} bytes of {shape.needed_bytes}"
 
 
 def verify_pages(path: Path) -> list[str]:
@@ -144,9 +149,29 @@ def verify_pages(path: Path) -> list[str]:
     may write to the file. This takes seconds for each 100 MB. The checksums of the records are not checked."""
     verify: Any = lmdb_verify.verify
     try:
-        return [str(problem) for problem in verify(str(path / DATA_FILE), subdir=False)]
+        return [str(problem) for problem in verify(str(path / DATA_FILE), subdir=False)] or _missing_pages(path)
     except lmdb_verify.VerifyError as error:
         return [str(error)]
+
+
+def _missing_pages(path: Path) -> list[str]:
+    """Of a long value, py-lmdb looks only at the first page. It has found that each page is either free or in use, so all
+    that the file lacks must be free."""
+    with (path / DATA_FILE).open("rb") as file:
+        first = _meta(file, 0, 0)
+        meta = max(first, _meta(file, 1, first.page_bytes))
+        (last,) = unpack_from("=Q", _read(file, meta.slot * meta.page_bytes + 136, 8))
+        missing = set(range(os.fstat(file.fileno()).st_size // meta.page_bytes, last + 1))
+        trees = [meta.free_root] if missing and meta.free_root != _NO_PAGE else []
+        while trees:
+            page = _read(file, trees.pop() * meta.page_bytes, meta.page_bytes)
+            flags, end = unpack_from("=HH", page, 10)
+            for at in unpack_from(f"={(end - 16) // 2}H", page, 16):
+                if flags & _BRANCH:
+                    trees.append(_child(page, at))
+                else:
+                    missing.difference_update(_page_numbers(file, page, at, meta.page_bytes))
+    return [f"page {min(missing)}, a part of a long value, is beyond the end of the file"] if missing else []
 
 
 # --- the last commit -------------------------------------------------------------------------------------------------
@@ -163,7 +188,12 @@ def check_meta_pages(path: Path, written: Callable[[Path], bool] = lambda path: 
         if written(path):
             return
         why = "a page is missing" if isinstance(error, StructError) else str(error)
-        raise DamagedFile(f"{path / DATA_FILE} is damaged: its meta pages do not belong together: {why}") from error
+        cause = ""
+        with suppress(DamagedFile, FormatMismatch):
+            shape = read_file_sizes(path)
+            cause = f"{cut_off(shape)}, so " if shape.size_bytes < shape.needed_bytes else ""
+        text = f"{path / DATA_FILE} is damaged: {cause}its meta pages do not belong together: {why}"
+        raise DamagedFile(text) from error
 
 
 class Meta(NamedTuple):
@@ -227,17 +257,28 @@ def _freed(file: BinaryIO, meta: Meta) -> tuple[int, ...]:
         page = _read(file, number * meta.page_bytes, meta.page_bytes)
         flags, end = unpack_from("=HH", page, 10)
         (at,) = unpack_from("=H", page, end - 2)
-        low, high, kind, key_bytes = unpack_from("=HHHH", page, at)
         if flags & _BRANCH:
-            number = low | high << 16 | kind << 32
+            number = _child(page, at)
             continue
         if not flags & _LEAF or unpack_from("=Q", page, at + 8)[0] != meta.txnid:
             return ()
-        data = page[at + 8 + key_bytes :]
-        if kind & _ELSEWHERE:
-            data = _read(file, unpack_from("=Q", data)[0] * meta.page_bytes + 16, low | high << 16)
-        return unpack_from(f"={min(unpack_from('=Q', data)[0], len(data) // 8 - 1)}Q", data, 8)
+        return _page_numbers(file, page, at, meta.page_bytes)
     return ()
+
+
+def _child(page: bytes, at: int) -> int:
+    """The page that a node of a branch names."""
+    low, high, highest = unpack_from("=HHH", page, at)
+    return int(low | high << 16 | highest << 32)
+
+
+def _page_numbers(file: BinaryIO, page: bytes, at: int, page_bytes: int) -> tuple[int, ...]:
+    """The pages in a node of a leaf of the free tree."""
+    low, high, kind, key_bytes = unpack_from("=HHHH", page, at)
+    data = page[at + 8 + key_bytes :]
+    if kind & _ELSEWHERE:
+        data = _read(file, unpack_from("=Q", data)[0] * page_bytes + 16, low | high << 16)
+    return unpack_from(f"={min(unpack_from('=Q', data)[0], len(data) // 8 - 1)}Q", data, 8)
 
 
 def table_names(path: Path) -> list[set[str]]:

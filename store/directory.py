@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import fcntl
 import os
+import sys
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from shardkv.store.engine import CannotOpen
@@ -40,7 +42,7 @@ def take_ownership(path: Path) -> int:
     another process has the lock."""
     owner = os.open(path / OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
-        fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock(owner)
         os.ftruncate(owner, 0)
         os.write(owner, b"%d\n" % os.getpid())
     except BlockingIOError:
@@ -54,6 +56,21 @@ def take_ownership(path: Path) -> int:
     return owner
 
 
+LOOKS_S = 5.0
+"""How long a new owner waits for processes that are in the middle of `has_owner`."""
+
+
+def _lock(owner: int) -> None:
+    """Raises `BlockingIOError`, at once if there is an owner. Its lock is exclusive, and that of `has_owner` is shared."""
+    for _ in range(round(LOOKS_S / 0.001)):
+        with suppress(BlockingIOError):
+            return fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(owner, fcntl.LOCK_UN)
+        time.sleep(0.001)
+    return fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
 def end_ownership(owner: int) -> None:
     """Give the lock back. In a forked process this does nothing."""
     if owner in _owned:
@@ -62,10 +79,11 @@ def end_ownership(owner: int) -> None:
 
 
 def has_owner(path: Path) -> bool:
-    """A process has the database open for writing."""
+    """A process has the database open for writing. False if this user may not look: then compare `mark`. Asking changes
+    nothing, and keeps nobody from becoming the owner."""
     try:
         owner = os.open(path / OWNER_FILE, os.O_RDONLY | os.O_CLOEXEC)
-    except FileNotFoundError:
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
         return False
     try:
         fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -74,6 +92,33 @@ def has_owner(path: Path) -> bool:
     finally:
         os.close(owner)
     return False
+
+
+Mark = tuple[object, object]
+
+
+def owner_mark(path: Path) -> object:
+    """A value that is different after each `take_ownership`."""
+    return _file_mark(path / OWNER_FILE)
+
+
+def mark(path: Path) -> Mark:
+    """A value that is different after each `take_ownership`, and after each commit."""
+    return owner_mark(path), _file_mark(path / DATA_FILE)
+
+
+def _file_mark(file: Path) -> object:
+    """Times of files are coarse, so it also has the beginning of the first two pages: a process id, or LMDB's meta pages."""
+    try:
+        handle = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        try:
+            found, head = os.fstat(handle), os.pread(handle, 160, 0)
+            page_bytes = int.from_bytes(head[40:44], sys.byteorder)
+            return found.st_ino, found.st_size, found.st_mtime_ns, head, os.pread(handle, 160, page_bytes)
+        finally:
+            os.close(handle)
+    except OSError:
+        return None
 
 
 # --- files -----------------------------------------------------------------------------------------------------------

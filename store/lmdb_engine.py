@@ -300,14 +300,19 @@ class LmdbEngine:
         return engine
 
     @classmethod
-    def open_readonly(cls, path: Path, tables: Sequence[str]) -> LmdbEngine:
+    def open_readonly(cls, path: Path, tables: Sequence[str], *, lock: bool = True, check: bool = True) -> LmdbEngine:
         """Open the database to read it, also while another process writes to it. Writes nothing except LMDB's table
         of readers. Keep transactions short, because LMDB cannot reuse pages meanwhile. Raises `CannotOpen` or
-        `FormatMismatch`."""
+        `FormatMismatch`.
+
+        Without `lock` it writes nothing at all, but what it reads counts only if nobody has written meanwhile. Without
+        `check` it also opens a damaged file, which may kill the process.
+        """
         with _opening(path), ExitStack() as undo:
-            check_structure(path)
+            if check:
+                check_structure(path)
             env = lmdb.open(
-                str(path), readonly=True, lock=True, create=False, max_dbs=len(tables), lib_version=GENERATION
+                str(path), readonly=True, lock=lock, create=False, max_dbs=len(tables), lib_version=GENERATION
             )
             undo.callback(env.close)
             engine = cls(path, env, tables, None)

@@ -92,7 +92,7 @@ class ProcessCluster:
             raise ClusterError(error.message) from error
         config = info["config_committed"]
         if config is None or "damaged" in config:
-            why = config["damaged"] if config else info["without_state"] or "it stores none"
+            why = config["damaged"] if config else info["without_state"] or info["without_log"] or "it stores none"
             raise ClusterError(f"{name} has no configuration that can be read: {why}")
         if config["num"] == 0:  # it is not stored
             return ShardConfig.initial(self._local.manifest.shards)

@@ -210,11 +210,10 @@ def test_what_a_group_survives_is_migrated(top):
     assert on_disk(folder) == of_part(top)
 
 
-def test_damage_that_kills_its_reader_is_passed_over(top):
-    """The file ends inside a long value. The check of the pages does not see that."""
+def test_a_state_that_ends_inside_a_long_value_is_passed_over(top):
     state = top / "cluster/server-1-0/state"
     os.truncate(state / "data.mdb", 72_203)
-    assert not structure_findings(state)
+    assert "cut off" in structure_findings(state)[0]
     call("upgrade", "--dir", top / "cluster")
     assert on_disk(top / "cluster") == of_part(top)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.store.data_file import check_structure, read_file_sizes, verify_pages
-from shardkv.store.engine import CorruptRecord
+from shardkv.store.engine import DamagedFile
 from shardkv.store.lmdb_engine import LmdbEngine
 from tests.store.boxes import STAMP, TABLES, content, looking, opened, put, raw, the_line
 
@@ -85,8 +85,8 @@ def test_a_file_cut_off_inside_a_large_value_is_refused_and_left_as_it_is(path: 
     cut = whole[: whole.rindex(bytes(range(256)) * 20)]
     cut = cut[: len(cut) // 4096 * 4096]
     data.write_bytes(cut)
-    assert verify_pages(path) == [], "the walk sees it now: reading every record at open has lost its reason"
-    assert b"large".hex() in the_line(lambda: LmdbEngine.open(path, TABLES, STAMP), CorruptRecord)
+    assert "a part of a long value" in verify_pages(path)[0]
+    assert "cut off" in the_line(lambda: LmdbEngine.open(path, TABLES, STAMP), DamagedFile)
     assert data.read_bytes() == cut
     data.write_bytes(whole)
     with opened(path) as engine:

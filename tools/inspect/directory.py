@@ -5,6 +5,8 @@ maps: a file that is cut off kills the process, and a damaged meta page makes LM
 one. So the first part of this module checks a file before LMDB opens it. The second part opens both environments,
 checks that they belong to one peer, and gives consistent views of them.
 
+A running peer is read through LMDB's table of readers. Of a stopped one no byte changes: see `stopped`.
+
 Only a process that may die opens peers: see `verbs`.
 """
 
@@ -14,7 +16,7 @@ import os
 import shutil
 import struct
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,18 +24,29 @@ from tempfile import TemporaryDirectory
 from shardkv.config import NSHARDS
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
-from shardkv.peer.first_format import is_old_peer, refuse_old_peer
+from shardkv.peer.first_format import refuse_old_peer
 from shardkv.places import peer_directories, peer_name
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.storage import LOG_TABLES, SlotReadTxn, read_slot, state_tables
-from shardkv.store.data_file import check_meta_pages, check_structure, online_copy, read_file_sizes, verify_pages
-from shardkv.store.directory import DATA_FILE, has_owner
-from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError
+from shardkv.raftlog.storage import LOG_TABLES, CorruptLog, SlotReadTxn, read_slot, state_tables
+from shardkv.store.data_file import (
+    check_meta_pages,
+    check_structure,
+    cut_off,
+    online_copy,
+    read_file_sizes,
+    table_names,
+    verify_pages,
+)
+from shardkv.store.directory import DATA_FILE, LOCK_FILE
+from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
+from shardkv.tools.inspect.stopped import watching
 
 PROBLEMS_MAX = 10
 """How many problems of one file are shown. One flipped bit can cause hundreds."""
+FILLED_BYTES_MAX = 1 << 40
+"""A file that lacks more was not cut off: the number of its last page is damaged."""
 VIEWS_MAX = 20
 """How often to try for a view of both environments without a commit of the peer between them. Then one with such a
 commit is taken."""
@@ -46,46 +59,74 @@ class NotThere(CannotOpen):
 def environments(directory: Path) -> dict[str, Path]:
     """The environments of a peer's directory, by kind: "log" and "state". Raises `NotThere`, and `FormatMismatch`
     for a directory of the first release."""
+    paths = _paths(directory)
+    for path in paths.values():
+        _must_be_there(path)
+    return paths
+
+
+def _paths(directory: Path) -> dict[str, Path]:
+    """As `environments`, also those that are missing."""
     if not directory.is_dir():
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
-    found = {kind: directory / kind for kind in ("log", "state") if (directory / kind).is_dir()}
+    if not os.access(directory, os.X_OK):
+        raise NotThere(f"this user may not read {directory}")
+    found = [kind for kind in ("log", "state") if (directory / kind).is_dir()]
     if "state" not in found and (peers := [path.name for path in peer_directories(directory)]):
         raise NotThere(
             f"{directory} is the directory of a cluster: give that of one peer, such as {directory / peers[0]}"
         )
-    if "state" not in found:
+    if not found:
         raise NotThere(f"{directory} is not the directory of a peer: it has no state/")
-    for path in found.values():
-        file = path / DATA_FILE
-        if not file.is_file():
-            raise NotThere(f"{path} is empty: {DATA_FILE} is missing")
-        if not os.access(file, os.R_OK) or not os.access(path, os.X_OK):
-            raise NotThere(f"this user may not read {file}")
     refuse_old_peer(directory)
-    return found
+    slots = any("@" in name for names in table_names(directory / "state") for name in names)  # a kvsrv has none
+    return {kind: directory / kind for kind in (("log", "state") if "log" in found or slots else ("state",))}
+
+
+def _must_be_there(path: Path) -> None:
+    file = path / DATA_FILE
+    if not path.is_dir():
+        raise NotThere(f"{path.parent}: {path.name}/ is missing")
+    if os.access(path, os.X_OK) and not file.is_file():
+        raise NotThere(f"{path} is empty: {DATA_FILE} is missing")
+    if not os.access(file, os.R_OK):
+        raise NotThere(f"this user may not read {file}")
+
+
+def _must_take_locks(path: Path) -> None:
+    """On a file system that is mounted read-only, LMDB would go on without its table of readers, and not say so."""
+    if not os.access(path / LOCK_FILE if (path / LOCK_FILE).exists() else path, os.W_OK):
+        raise NotThere(
+            f"{path.parent} belongs to a running peer, and this user may not write {path.name}/{LOCK_FILE}: "
+            "give the peer's address instead"
+        )
 
 
 def structure_findings(path: Path) -> list[str]:
     """What is wrong with the pages of an environment. Nothing for one that a peer uses, because its file changes
     meanwhile: see `live_findings`."""
-    if has_owner(path):
-        return []
+    with watching([path]) as stopped:
+        return _shortened(path, _wrong_pages(path)) if stopped else []
+
+
+def _wrong_pages(path: Path) -> list[str]:
     try:
-        read_file_sizes(path)
+        shape = read_file_sizes(path)
         check_meta_pages(path)
         found = verify_pages(path)
+        if found and shape.size_bytes < shape.needed_bytes:
+            found.insert(0, f"{path / DATA_FILE} is damaged: {cut_off(shape)}")
     except (StoreError, OSError) as error:
         found = [str(error)]
     except (struct.error, ValueError, IndexError, KeyError, OverflowError, RecursionError) as error:
         found = [f"{path / DATA_FILE} cannot be read: {type(error).__name__}: {error}"]
-    if found and has_owner(path):  # its peer has just started
-        return []
-    return _shortened(path, found)
+    return found
 
 
 def live_findings(path: Path) -> list[str]:
     """What is wrong with the pages of an environment that a peer uses. Checks an online copy in the directory for
     temporary files. Raises `NotThere` if there is no room for it."""
+    _must_take_locks(path)
     with TemporaryDirectory(prefix="shardkv-inspect-") as folder:
         needed, room = read_file_sizes(path).needed_bytes, shutil.disk_usage(folder).free
         if needed > room:
@@ -108,7 +149,8 @@ class TwoPeers(StoreError):
 
 @dataclass(frozen=True)
 class View:
-    """Both environments at one moment. `log` is None for a kvsrv. `state` shows the slot of state/ that is in use,
+    """Both environments at one moment. `log` is None for a kvsrv, and if it cannot be used.
+    `state` shows the slot of state/ that is in use,
     with the names that the machine gives its tables. `meta` shows all of state/."""
 
     log: ReadTxn | None
@@ -120,17 +162,32 @@ class View:
 @dataclass(frozen=True)
 class OpenPeer:
     """The opened environments and their stamps. `running`: a peer has them open for writing. `without_state`: why
-    state/ cannot be used, "" if it can."""
+    state/ cannot be used, "" if it can; `without_log` likewise. `cut`: why only
+    a part of an environment can be read."""
 
     directory: Path
     stamps: dict[str, Stamp]
     engines: dict[str, LmdbEngine]
     running: bool
     without_state: str = ""
+    without_log: str = ""
+    cut: str = ""
+
+    @property
+    def is_kvsrv(self) -> bool:
+        """Whether it has never had a log."""
+        return "log" not in self.engines and not self.without_log
+
+    def warning(self) -> dict[str, str]:
+        """The key `warning` for an answer (see `verbs`), if log/ or a part of a file is missing from it."""
+        lacks = [self.without_log and f"this answer is without log/: {self.without_log}", self.cut]
+        return {"warning": "; ".join(filter(None, lacks))} if any(lacks) else {}
 
     @property
     def log(self) -> LmdbEngine:
-        """The environment log/. Raises `NotThere` for a kvsrv."""
+        """The environment log/. Raises `NotThere` for a kvsrv, and `StoreError` if it cannot be used."""
+        if self.without_log:
+            raise StoreError(self.without_log)
         if "log" not in self.engines:
             raise NotThere(f"{self.directory} belongs to a kvsrv, which has no log")
         return self.engines["log"]
@@ -161,7 +218,7 @@ class OpenPeer:
             log, meta = self._pair(stack)
             machine = _machine(self.stamps["state"])
             state = meta
-            if log is not None:
+            if not self.is_kvsrv:
                 slot = read_slot(meta)
                 state = SlotReadTxn(meta, {"meta": "meta", **{t: f"{t}@{slot}" for t in machine.tables}})
             if isinstance(machine, GroupMachine):
@@ -207,50 +264,103 @@ def mismatch(stamps: Mapping[str, Stamp]) -> str:
     return f"log/ and state/ belong to two peers: {peers}"
 
 
+def open_peer(directory: Path, *, mixed: bool = False) -> AbstractContextManager[OpenPeer]:
+    """Open a peer's directory. Raises `StoreError`, and `TwoPeers` unless `mixed` allows it. At the end of the block it may
+    raise `stopped.Started`."""
+    return _open(directory, ("log", "state"), mixed=mixed)
+
+
+def open_log(directory: Path, *, cut: bool = False) -> AbstractContextManager[OpenPeer]:
+    """As `open_peer`, for callers that need only log/: state/ may be missing, damaged or of another state machine. With
+    `cut`, a log/ that is cut off is opened too, if enough is left of it. The caller must pass on `OpenPeer.warning`."""
+    return _open(directory, ("log",), cut=cut)
+
+
+def open_state(directory: Path) -> AbstractContextManager[OpenPeer]:
+    """As `open_log` with `cut`, the other way round."""
+    return _open(directory, ("state",), cut=True)
+
+
+def open_either(directory: Path) -> AbstractContextManager[OpenPeer]:
+    """As `open_peer`, if at least one environment can be used."""
+    return _open(directory, ())
+
+
 @contextmanager
-def open_peer(directory: Path, *, mixed: bool = False) -> Iterator[OpenPeer]:
-    """Open a peer's directory. Raises `StoreError`, and `TwoPeers` unless `mixed` allows it."""
-    paths = environments(directory)
-    with ExitStack() as stack:
+def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut: bool = False) -> Iterator[OpenPeer]:
+    paths = _paths(directory)
+    with watching(paths.values()) as stopped, ExitStack() as stack:
         engines: dict[str, LmdbEngine] = {}
         stamps: dict[str, Stamp] = {}
-        if "log" in paths:
-            engines["log"] = _opened(stack, paths["log"], LOG_TABLES)
-            with engines["log"].read() as txn:
-                stamps["log"] = read_stamp(txn, str(paths["log"]))
-        with ExitStack() as probing:
-            probe = _opened(probing, paths["state"], ("meta",))
-            with probe.read() as txn:
-                stamps["state"] = read_stamp(txn, str(paths["state"]))
-                if "log" not in paths and txn.get("meta", b"slot") is not None:  # a kvsrv has no slots
-                    raise NotThere(f"{directory}: log/ is missing, and with it the peer's votes and entries")
-        if not mixed and (wrong := mismatch(stamps)):
+        errors: dict[str, StoreError | CodecError] = {}
+        lack = ""
+        for kind, path in paths.items():
+            try:
+                _must_be_there(path)
+                source, lacks = _source(stack, path, stopped=stopped, cut=cut and kind in needed)
+                with _because(lacks):
+                    stamps[kind], engines[kind] = _opened(stack, path, source, not stopped, with_log="log" in paths)
+                lack = lack or lacks
+            except (StoreError, CodecError) as error:
+                if kind in needed or isinstance(error, TooNew):
+                    raise
+                errors[kind] = error
+        if not engines:
+            raise next(iter(errors.values()))
+        if not mixed and not errors and (wrong := mismatch(stamps)):
             raise TwoPeers(wrong)
-        tables = tables_of(stamps["state"], with_log="log" in paths)
-        engines["state"] = _opened(stack, paths["state"], tables)
-        yield OpenPeer(directory, stamps, engines, any(has_owner(path) for path in paths.values()))
+        why = {kind: str(error) for kind, error in errors.items()}
+        with _because(lack):
+            yield OpenPeer(directory, stamps, engines, not stopped, why.get("state", ""), why.get("log", ""), lack)
 
 
 @contextmanager
-def open_log(directory: Path) -> Iterator[OpenPeer]:
-    """As `open_peer`, for callers that need only log/: state/ may be missing, damaged or of another state machine."""
-    with ExitStack() as stack:
-        try:
-            peer = stack.enter_context(open_peer(directory))
-        except (TwoPeers, TooNew):
+def _because(cause: str) -> Iterator[None]:
+    """LMDB's errors name only the symptom."""
+    try:
+        yield
+    except StoreError as error:
+        if cause and not isinstance(error, NotThere | FormatMismatch):
+            lost = f"{error}. " if isinstance(error, CorruptLog | CorruptRecord) else ""
+            raise DamagedFile(lost + cause) from error
+        raise
+
+
+def _source(stack: ExitStack, path: Path, *, stopped: bool, cut: bool) -> tuple[Path, str]:
+    """What LMDB may open, and what is wrong with it. For a stopped peer whose file is too short, that is a copy which is
+    filled up with zeros. To read a missing page in the file itself would kill the process."""
+    if not stopped:
+        _must_take_locks(path)
+        check_structure(path)
+        return path, ""
+    shape, lack = read_file_sizes(path), ""
+    try:
+        check_structure(path)
+    except DamagedFile as error:
+        if not cut or not 0 < shape.needed_bytes - shape.size_bytes <= FILLED_BYTES_MAX:
             raise
-        except (StoreError, CodecError) as error:
-            if not (directory / "log").is_dir() or is_old_peer(directory):
-                raise
-            trouble = str(error)
-        else:
-            yield peer
-            return
-        path = directory / "log"
-        log = _opened(stack, path, LOG_TABLES)
-        with log.read() as txn:
+        lack = str(error)
+    if shape.size_bytes >= shape.needed_bytes:
+        return path, ""
+    whole = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
+    try:
+        shutil.copyfile(path / DATA_FILE, whole / DATA_FILE)
+        os.truncate(whole / DATA_FILE, shape.size_bytes - shape.size_bytes % shape.page_bytes)  # half a page hides keys
+        os.truncate(whole / DATA_FILE, shape.needed_bytes)
+    except OSError as error:
+        raise NotThere(f"{lack or path}: it is read from a copy, which cannot be made ({error}): set TMPDIR") from error
+    return whole, lack
+
+
+def _opened(stack: ExitStack, path: Path, source: Path, lock: bool, *, with_log: bool) -> tuple[Stamp, LmdbEngine]:
+    """The stamp and the engine of the environment at `path`, read from `source`."""
+    try:
+        with closing(LmdbEngine.open_readonly(source, ("meta",), lock=lock, check=False)) as meta, meta.read() as txn:
             stamp = read_stamp(txn, str(path))
-        yield OpenPeer(directory, {"log": stamp}, {"log": log}, has_owner(path), trouble)
+        tables = LOG_TABLES if path.name == "log" else tables_of(stamp, with_log=with_log)
+        return stamp, stack.enter_context(closing(LmdbEngine.open_readonly(source, tables, lock=lock, check=False)))
+    except CannotOpen as error:
+        raise type(error)(str(error).replace(str(source), str(path))) from error
 
 
 def probe(path: Path, tables: list[str]) -> dict[str, int]:
@@ -258,20 +368,5 @@ def probe(path: Path, tables: list[str]) -> dict[str, int]:
     {damaged}: how many records fail their check. Raises `StoreError` if its pages are damaged."""
     for finding in structure_findings(path):
         raise StoreError(finding)
-    with closing(LmdbEngine.open_readonly(path, tables)) as engine:
+    with watching([path]) as stopped, closing(LmdbEngine.open_readonly(path, tables, lock=not stopped)) as engine:
         return {"damaged": sum(1 for table in tables for _ in engine.damaged(table))}
-
-
-def _opened(stack: ExitStack, path: Path, tables: tuple[str, ...]) -> LmdbEngine:
-    """If the file of a stopped peer is cut off, open a copy that is filled up with zeros. The missing records fail
-    their checks there. Reading them in the file itself would kill the process."""
-    shape = read_file_sizes(path)
-    if shape.size_bytes < shape.needed_bytes and not has_owner(path):
-        check_structure(path)
-        whole = Path(stack.enter_context(TemporaryDirectory(prefix="shardkv-inspect-")))
-        shutil.copy(path / DATA_FILE, whole)
-        os.truncate(whole / DATA_FILE, shape.needed_bytes)
-        path = whole
-    engine = LmdbEngine.open_readonly(path, tables)
-    stack.callback(engine.close)
-    return engine

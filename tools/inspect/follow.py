@@ -6,7 +6,7 @@ import os
 import time
 from collections import OrderedDict
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from shardkv.raftlog.codec import loads, unpack_entry
@@ -16,9 +16,10 @@ from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.describe import describe
-from shardkv.tools.inspect.directory import open_peer
+from shardkv.tools.inspect.directory import open_log
 from shardkv.tools.inspect.listing import style_of
 from shardkv.tools.inspect.readable import Gap, batch_from, indexes
+from shardkv.tools.inspect.stopped import Started, check_all, is_watching
 from shardkv.tools.inspect.words import Row
 
 POLL_S = 0.003
@@ -48,16 +49,29 @@ class LogTail:
 
     def news(self) -> Iterator[Row | Entry]:
         """New entries, and {event: truncated | compacted | unreadable, from, to}. Nothing if there was no commit.
-        Raises `StoreError`."""
+        Raises `StoreError`, and `Started`: then go on with `continue_in`."""
+        check_all()
         txnid = self._engine.last_txnid()
         if txnid == self._txnid:
             return
         complete = False
         while not complete:
-            with self._engine.read() as txn:
-                found, complete = self._batch(txn)
+            found, complete = self._checked_batch()
             yield from found
         self._txnid = txnid
+
+    def _checked_batch(self) -> tuple[list[Row | Entry], bool]:
+        """The next batch. If a stopped peer has started meanwhile, it is forgotten."""
+        before = self.next, self._seen.copy() if is_watching() else self._seen
+        try:
+            with self._engine.read() as txn:
+                return self._batch(txn)
+        finally:
+            try:
+                check_all()
+            except Started:
+                self.next, self._seen = before
+                raise
 
     def _batch(self, txn: ReadTxn) -> tuple[list[Row | Entry], bool]:
         found: list[Row | Entry] = []
@@ -116,26 +130,29 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
     Raises `StoreError`."""
     with ExitStack() as opened:
         files = _log_files(directory)
-        peer = opened.enter_context(open_peer(directory))
+        peer = opened.enter_context(open_log(directory))
         name, style, running = peer.name, style_of(peer), peer.running
         narrator = style.narrator()
         tail = LogTail(peer.log, first)
+        check_all()
         yield {"event": "following", "peer": name, "from": tail.next, "running": running}
         parent, looked, spoke = os.getppid(), time.monotonic(), time.monotonic()
         while os.getppid() == parent:
-            for item in tail.news():
-                if isinstance(item, Entry):
-                    row = describe(item, style, narrator)
-                    yield {"peer": name, **row, "again": tail.again(item.id.index)}
-                else:
-                    yield item
+            try:
+                for item in tail.news():
+                    if isinstance(item, Entry):
+                        row = describe(item, style, narrator)
+                        yield {"peer": name, **row, "again": tail.again(item.id.index)}
+                    else:
+                        yield item
+            except Started:
+                _open_again(directory, opened, tail)
             now = time.monotonic()
             if now - looked >= ALIVE_S:
                 looked = now
                 if (present := _log_files(directory)) and present != files:
                     files = present
-                    opened.close()
-                    tail.continue_in(opened.enter_context(open_peer(directory)).log)
+                    _open_again(directory, opened, tail)
                 before, running = running, _runs(directory)
                 if before != running:
                     yield {"event": "started" if running else "stopped"}
@@ -143,6 +160,12 @@ def follow(directory: Path, first: int | None = None) -> Iterator[Row]:
                 spoke = now
                 yield {"event": "idle"}
             time.sleep(POLL_S)
+
+
+def _open_again(directory: Path, opened: ExitStack, tail: LogTail) -> None:
+    with suppress(Started):  # the tail has checked all that it has read
+        opened.close()
+    tail.continue_in(opened.enter_context(open_log(directory)).log)
 
 
 def _log_files(directory: Path) -> list[int]:
@@ -154,8 +177,7 @@ def _log_files(directory: Path) -> list[int]:
 
 
 def _runs(directory: Path) -> bool:
-    """Whether a peer holds the lock of log/, from the list of the kernel. Trying the lock could stop a peer that
-    starts."""
+    """Whether a peer holds the lock of log/, from the list of the kernel."""
     try:
         inode = f":{(directory / 'log' / OWNER_FILE).stat().st_ino} "
         with Path("/proc/locks").open() as stream:

@@ -17,10 +17,10 @@ from shardkv.raftlog.storage import (
     read_intent,
     read_slot,
 )
-from shardkv.raftlog.types import Mode
+from shardkv.raftlog.types import Membership, Mode
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CorruptRecord, StoreError
-from shardkv.tools.inspect.directory import OpenPeer, open_log
+from shardkv.tools.inspect.directory import OpenPeer, open_either, open_log
 from shardkv.tools.inspect.readable import ends, indexes
 from shardkv.tools.inspect.shard_count import shard_count
 from shardkv.tools.inspect.state import Moment, joins, moment
@@ -33,8 +33,8 @@ WRONG_MAX = 10
 KEYS = (
     *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
-    *("membership", "learners", "intent", "slot", "state_hash", "state_hash_now", "without_state", "config"),
-    *("config_committed", "shards", "records", "records_wrong", "checksums", "recovers"),
+    *("membership", "learners", "intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
+    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
 
@@ -46,11 +46,11 @@ def info(directory: Path) -> Row:
     `highest` is the greatest position that was ever stored in log/, and `hard_copies` how many of the two copies of
     the hard state can be read. `state_hash` is stored with the state, `state_hash_now` is computed from it. `config`
     is the configuration in the stored state, `config_committed` the one after the log up to the durable commit.
-    `without_state` says why state/ cannot be used; then nothing else is known of it. The sizes are those of the map,
-    of what is used of it, and of what is free again in that. `first` and `last` are entries that can be read. For
-    `recovers`, see `recovers`.
+    `without_state` says why state/ cannot be used; then nothing else is known of it. So does `without_log` for log/.
+    The sizes are those of the map, of what is used of it, and of what is free again in that. `first` and `last` are
+    entries that can be read. For `recovers`, see `recovers`.
     """
-    with open_log(directory) as peer:
+    with open_either(directory) as peer:
         wrong = list(damaged_records(peer))
         found: Row = {
             **dict.fromkeys(KEYS),
@@ -94,10 +94,16 @@ def heading(peer: OpenPeer) -> Row:
         "incarnation": stamp.incarnation,
         "format": stamp.version,
         "engine": f"{stamp.engine} {stamp.generation}.x",
-        "store": "kvraft" if "log" in peer.engines else "kvsrv",
+        "store": "kvsrv" if peer.is_kvsrv else "kvraft",
         "without_state": peer.without_state or None,
+        "without_log": peer.without_log or None,
     }
-    if "log" not in peer.engines:
+    if peer.without_log:
+        with peer.view() as view:
+            applied, members, state_hash = read_applied(view.meta)
+            found |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
+        return found | _members(members)
+    if peer.is_kvsrv:
         return {**found, "term": 0, "commit": 0, "base": [0, 0], "last": [0, 0], "applied": [0, 0]}
     with peer.log.read() as log:
         hard = read_hard(log)
@@ -123,7 +129,11 @@ def heading(peer: OpenPeer) -> Row:
             applied, at_applied, state_hash = read_applied(view.meta)
             found |= {"applied": list(applied), "slot": read_slot(view.meta), "state_hash": state_hash.hex()}
             members = at_applied if at_applied.voters else members
-    return found | {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
+    return found | _members(members)
+
+
+def _members(members: Membership) -> Row:
+    return {"membership": [list(m) for m in members.voters], "learners": [list(m) for m in members.learners]}
 
 
 def _state(peer: OpenPeer) -> Row:
@@ -133,7 +143,8 @@ def _state(peer: OpenPeer) -> Row:
         if not peer.is_controller:
             table = now.machine.shard_table(now.txn) if now.shards_known else []
             return found | {"shards": [list(row) for row in table]}
-        return found | {"config": _configuration(now, shards), "config_committed": committed_configuration(peer)}
+        committed = None if peer.without_log else committed_configuration(peer)
+        return found | {"config": _configuration(now, shards), "config_committed": committed}
 
 
 def committed_configuration(peer: OpenPeer) -> Row:
@@ -174,6 +185,8 @@ def recovers(peer: OpenPeer, head: Row) -> Row:
     }
     if peer.without_state:
         return found | {"text": "no state: state/ cannot be used"}
+    if peer.without_log:
+        return found | {"text": "nothing: log/ cannot be used, and it has the peer's term and vote"}
     if "log" not in peer.engines:
         with moment(peer) as now:
             return found | {"text": f"{_holds(now)}, from its stored state"}

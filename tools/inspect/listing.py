@@ -190,7 +190,7 @@ def log(
     `NotThere` for a kvsrv.
     """
     conditions = {one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options}
-    with open_log(directory) as peer:
+    with open_log(directory, cut=True) as peer:
         style = style_of(peer, **options, brief=form == "table")
         with peer.log.read() as txn:
             low, high = indexes(txn)
@@ -198,11 +198,12 @@ def log(
         if wanted.shard is not None and style.shards is None and not style.controller:
             raise ShardsUnknown
         first, last = within or (max(low, wanted.first), high if wanted.last is None else min(high, wanted.last))
-        if within is None and (last - first <= alone or outcomes or style.controller):
+        if within is None and (last - first <= alone or outcomes or style.controller or peer.cut):
             readers = 1
         if wanted.tail is not None:
             first = _tail_begins(peer.log, wanted, style, first, last)
-        yield {"first": first, "last": last, "readers": readers, "heading": _heading(peer, style, wanted, low, high)}
+        heading = _heading(peer, style, wanted, low, high)
+        yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
         writer = _Writer(peer.name, wanted, style, form)
         if style.controller:
             writer.overhear(readable_entries(peer.log, max(low, first - BLOCK), first - 1))

@@ -22,8 +22,10 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
+from shardkv.store.directory import owner_mark
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, warn
+from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.words import Row
 
 PIPE_BYTES = 1 << 20
@@ -61,6 +63,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     words = [verb, json.dumps(options), *map(str, places)]
     module = "remote" if is_address(words[-1]) else "verbs"
     folder = mkdtemp(prefix="shardkv-inspect-")  # for its temporary files: it may die and leave them
+    starts = [_starts(place) for place in places]
     said, out = _pipe()
     complained, complaints_to = _pipe()
     start = Start([f"shardkv.tools.inspect.{module}"], words)
@@ -76,6 +79,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             answer = json.loads(line)
             if "error" in answer:
                 raise Unreadable(places[0], answer["error"], answer["exit"])
+            if warning := answer.pop("warning", ""):
+                warn(warning)
             yield answer
     finally:
         said.close()
@@ -84,9 +89,17 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
             code = int(end.read() or FAILED)
         shutil.rmtree(folder, ignore_errors=True)
     if code < 0:
+        for place, before in zip(places, starts, strict=True):
+            if _starts(place) != before:  # it may have overwritten the pages that were being read
+                raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
         raise Unreadable(places[0], f"reading it killed the reader with {signal.Signals(-code).name}: it is damaged")
     if code not in (0, UNREACHABLE) or not whole:
         raise Unreadable(places[0], f"reading it failed: {complaints[-1] if complaints else f'exit code {code}'}")
+
+
+def _starts(place: str | Path) -> list[object]:
+    """A value that is different after each start of the peer in this directory."""
+    return [owner_mark(Path(place, kind)) for kind in ("log", "state")]
 
 
 def _pipe() -> tuple[TextIO, int]:

@@ -62,6 +62,7 @@ from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.directory import environments, structure_findings, tables_of
 from shardkv.tools.inspect.export import Record, make_environment, must_be_new, new_directory
 from shardkv.tools.inspect.facts import NO_STATE
+from shardkv.tools.inspect.stopped import Started, watching
 from shardkv.tools.inspect.verify import record_name, verify_peer
 from shardkv.tools.inspect.words import Row, position
 
@@ -129,7 +130,10 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
     if unclear := [text for text in found["log"] if "meta page" in text]:
         raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
     with ExitStack() as stack:
-        halves = _halves(stack, paths, new.absolute().parent)
+        with watching(paths.values()) as stopped:
+            if not stopped:
+                raise Started(directory)
+            halves = _halves(stack, paths, new.absolute().parent)
         survey = _survey(directory, halves)
         losses = [text for half in halves.values() for texts in half.bad.values() for text in texts]
         losses += [text for text in found["state"] if "meta page" in text]
@@ -171,7 +175,7 @@ def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str,
     copies = {}
     for kind, path in paths.items():
         copies[kind] = Path(stack.enter_context(TemporaryDirectory(prefix=".repair-", dir=beside)))
-        shutil.copy(path / DATA_FILE, copies[kind])
+        shutil.copyfile(path / DATA_FILE, copies[kind] / DATA_FILE)
         shape = read_file_sizes(path)
         os.truncate(copies[kind] / DATA_FILE, max(shape.size_bytes, shape.needed_bytes))
         if (stamp := _stamp_of(copies[kind], path)) is not None:

@@ -40,7 +40,7 @@ from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.overlay import Overlay, Readable
 from shardkv.store.records import prefix_stop, u64
 from shardkv.tools.inspect.describe import plain
-from shardkv.tools.inspect.directory import NotThere, OpenPeer, View, open_peer
+from shardkv.tools.inspect.directory import NotThere, OpenPeer, View, open_state
 from shardkv.tools.inspect.readable import Skipping, indexes
 from shardkv.tools.inspect.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, key_meant, position, shown
@@ -193,7 +193,7 @@ def moment(
         _ = peer.log  # raises for a kvsrv
     shards = shard_count(peer, shards)
     with peer.view(shards) as view:
-        stored = None if view.log is None else read_applied(view.meta)[0]
+        stored = None if peer.is_kvsrv else read_applied(view.meta)[0]
         last = None if view.log is None else indexes(view.log)[1]
         known = shards is not None or peer.stamp.gid == 0
         now = Moment(peer.name, peer.is_controller, stored, stored, False, view.state, view.machine, last, known)
@@ -220,14 +220,17 @@ def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
 
 def get(directory: Path, key: str, in_hex: bool, **options: Any) -> Row:
     """A key (in hex): an object with the keys of `Moment.heading` and `key_row`. `options` are those of `moment`."""
-    with open_peer(directory) as peer, moment(peer, **options) as now:
-        return {**now.heading(), **meant_row(now, bytes.fromhex(key), in_hex)}
+    with open_state(directory) as peer, moment(peer, **options) as now:
+        return {**now.heading(), **peer.warning(), **meant_row(now, bytes.fromhex(key), in_hex)}
 
 
 def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
     """The heading, then `rows`, which explains `bounds`."""
-    with open_peer(directory) as peer, moment(peer, through_log=through_log, shards=shards, committed=committed) as now:
-        yield now.heading()
+    with (
+        open_state(directory) as peer,
+        moment(peer, through_log=through_log, shards=shards, committed=committed) as now,
+    ):
+        yield now.heading() | peer.warning()
         yield from rows(now, **bounds)
 
 
@@ -342,8 +345,8 @@ def sessions(directory: Path, shard: int | None, client: str, limit: int, **opti
     more}, and `unreadable` as in `rows`. `client` chooses the clients whose number begins with these hex digits.
     `options` are those of `moment`."""
     first, last = (bytes.fromhex(client.ljust(CLIENT_DIGITS, digit)) for digit in "0f")
-    with open_peer(directory) as peer, moment(peer, **options) as now:
-        yield now.heading()
+    with open_state(directory) as peer, moment(peer, **options) as now:
+        yield now.heading() | peer.warning()
         count, more, txn = 0, False, Skipping(now.txn)
         for number, record in held(now, shard):
             scope = scope_of(number, record)

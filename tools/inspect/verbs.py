@@ -4,7 +4,8 @@
 
 OPTIONS is a JSON object. The process calls the function of the verb with the places as paths and the options as
 keywords. The function returns an object or yields several, and each becomes a line of JSON on standard output. To add
-a verb, write its function and give it a line in `VERBS`.
+a verb, write its function and give it a line in `VERBS`. An object may have the key `warning`: a line for people, which
+says what the answer lacks.
 
 If the function raises, the last line is {error, exit}: `exit` is 3 if there is nothing to read, 1 if the contents are
 wrong. A damaged file may also kill the process: `reader`, which starts it, expects that.
@@ -29,6 +30,7 @@ from typing import Any, NamedTuple, NoReturn
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch, StoreError
 from shardkv.tools.inspect.directory import NotThere
+from shardkv.tools.inspect.stopped import Started, check_all
 from shardkv.tools.inspect.words import Row
 
 WRONG, REFUSED, NOTHING = 1, 2, 3
@@ -42,18 +44,20 @@ NICENESS = 5
 class Verb(NamedTuple):
     """A question. `function` answers it, as "module:function" of this folder. With `complete`, nothing is written
     before the whole answer is there: a view pins pages of a running peer, and the reader of the answer may be slow.
-    `over_network`: running peers answer it too."""
+    `over_network`: running peers answer it too. `watches`: the function itself sees to it that it yields nothing
+    wrong if a stopped peer starts (see `stopped`)."""
 
     function: str
     complete: bool = False
     over_network: bool = True
+    watches: bool = False
 
 
 VERBS = {
     "info": Verb("info:info"),
     "heading": Verb("info:who"),
     "log": Verb("listing:log"),
-    "follow": Verb("follow:follow"),
+    "follow": Verb("follow:follow", watches=True),
     "verify": Verb("verify:verify"),
     "shape": Verb("survey:shape"),
     "survey": Verb("survey:survey"),
@@ -78,7 +82,12 @@ FILES = ("export", "machine")
 
 
 def say(value: Row) -> None:
-    """Write one object of the answer."""
+    """Write one object of the answer. Raises `Started`."""
+    check_all()
+    _write(value)
+
+
+def _write(value: Row) -> None:
     sys.stdout.write(_line(value))
     sys.stdout.flush()
 
@@ -111,7 +120,9 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
                 sys.stdout.writelines(file)
         else:
             for one in objects:
-                say(one)
+                (_write if VERBS[verb].watches else say)(one)
+    except Started as started:
+        return fail(started.message, NOTHING)
     except (StoreError, CodecError) as error:
         return fail(str(error), NOTHING if isinstance(error, NotThere | FormatMismatch) else WRONG)
     return 0
@@ -119,7 +130,7 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
 
 def fail(text: str, code: int) -> int:
     """Write why there is no answer, or no more of it. Returns the exit code."""
-    say({"error": text, "exit": code})
+    _write({"error": text, "exit": code})
     return code
 
 

@@ -1,0 +1,234 @@
+"""Inspecting a stopped peer changes nothing, notices if the peer starts, and goes on past damage."""
+
+import fcntl
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_entries
+from shardkv.store import directory as files
+from shardkv.store.engine import CannotOpen, StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect import verbs
+from shardkv.tools.inspect.directory import open_peer
+from shardkv.tools.inspect.reader import Unreadable, ask
+from shardkv.tools.inspect.stopped import Started
+from tests.measure.long_log import make_long_log
+from tests.tools.inspect.helpers import run
+from tests.tools.inspect.small_peer import LAST, entry, make_peer
+from tests.tools.inspect.test_reader import youngest
+
+PAGE = 4096
+START = """
+import sys
+from pathlib import Path
+from shardkv.raftlog.storage import LOG_TABLES
+from shardkv.store.lmdb_engine import LmdbEngine
+LmdbEngine.open(Path(sys.argv[1], "log"), LOG_TABLES, None).close()
+"""
+
+
+@pytest.fixture
+def peer(tmp_path):
+    return make_peer(tmp_path / "server-1-0")
+
+
+@pytest.fixture
+def real(cluster_directory, tmp_path):
+    ignored = shutil.ignore_patterns("ballast")
+    return shutil.copytree(cluster_directory / "server-1-0", tmp_path / "data/server-1-0", ignore=ignored)
+
+
+def everything(folder):
+    return {
+        path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in (folder, *folder.rglob("*"))
+    }
+
+
+def start_and_stop(peer):
+    LmdbEngine.open(peer / "log", LOG_TABLES, None).close()
+
+
+def test_no_verb_changes_or_makes_a_file(real, tmp_path):
+    (real / "state/lock.mdb").unlink()
+    before = everything(real.parent)
+    for verb, *rest in (
+        ["verify"],
+        ["info"],
+        ["log"],
+        ["get", "big", "--through-log"],
+        ["scan"],
+        ["sessions"],
+        ["history", "big"],
+        ["replay", "--to-index", "commit"],
+        ["timeline"],
+        ["export", tmp_path / "export"],
+        ["copy", tmp_path / "copy"],
+        ["repair", tmp_path / "repaired"],
+    ):
+        code, _, errors = run(verb, real, *rest)
+        assert (verb, code) == (verb, 0), errors
+        assert everything(real.parent) == before, verb
+
+
+def as_ordinary_user(*words):
+    """Root may do everything, unless it gives up its capabilities."""
+    less = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
+    if less and (not shutil.which("setpriv") or subprocess.run([*less, "true"]).returncode):
+        pytest.skip("root cannot give up its capabilities here")
+    done = subprocess.run(
+        [*less, sys.executable, "-m", "shardkv", "inspect", *map(str, words)], capture_output=True, text=True
+    )
+    return done.returncode, done.stdout + done.stderr
+
+
+def test_a_write_protected_peer_is_read_unless_it_runs(peer):
+    running = LmdbEngine.open(peer / "log", LOG_TABLES, None)
+    paths = [peer, *peer.rglob("*")]
+    try:
+        for path in paths:
+            path.chmod(0o555)
+        code, text = as_ordinary_user("log", peer)
+        assert code == 3 and "may not write log/lock.mdb: give the peer's address" in text
+        running.close()
+        code, text = as_ordinary_user("verify", peer)
+        assert code == 0, text
+    finally:
+        running.close()
+        for path in paths:
+            path.chmod(0o755)
+
+
+# --- a peer that starts meanwhile ------------------------------------------------------------------------------------
+
+
+def test_a_peer_starts_while_somebody_asks_whether_it_runs(peer):
+    with (peer / "log/owner.lock").open() as asking:
+        fcntl.flock(asking, fcntl.LOCK_SH)
+        answered = threading.Timer(0.05, fcntl.flock, (asking, fcntl.LOCK_UN))
+        answered.start()
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)), pytest.raises(CannotOpen, match="in use"):
+            files.take_ownership(peer / "log")
+        answered.join()
+
+
+def test_a_commit_changes_the_mark_also_if_the_times_of_the_files_do_not_show_it(peer):
+    def mark_without_times():
+        for file in (peer / "log").iterdir():
+            os.utime(file, ns=(0, 0))
+        return files.mark(peer / "log")
+
+    with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log:
+        marks = {mark_without_times()}
+        for number in range(4):
+            with log.write() as txn:
+                txn.put("meta", b"boot", bytes([number]))
+            marks.add(mark_without_times())
+    assert len(marks) == 5
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_peer_that_has_started_and_stopped_again_is_noticed_and_not_taken_for_damage(peer, fails):
+    with pytest.raises(Started), open_peer(peer) as opened, opened.log.read():
+        subprocess.run([sys.executable, "-c", START, peer], check=True)
+        if fails:
+            raise StoreError("a record is damaged")
+
+
+def read_while_it_starts(directory):
+    with open_peer(directory) as peer, peer.log.read() as txn:
+        for found in read_entries(txn):
+            if found.index == 3:
+                files.end_ownership(files.take_ownership(directory / "state"))
+            yield {"index": found.index}
+
+
+@pytest.mark.parametrize(("verb", "printed"), [("log", [1, 2]), ("scan", [])])
+def test_nothing_is_printed_that_was_read_after_the_start(peer, monkeypatch, capsys, verb, printed):
+    os.utime(peer / "state/owner.lock", ns=(0, 0))
+    monkeypatch.setattr(verbs, "_function_of", lambda verb: read_while_it_starts)
+    assert verbs.answer(verb, {}, [str(peer)]) == 3
+    *rows, last = map(json.loads, capsys.readouterr().out.splitlines())
+    assert [row["index"] for row in rows] == printed and "its peer has started" in last["error"]
+
+
+def test_a_reader_that_dies_after_a_start_does_not_prove_damage(tmp_path):
+    make_long_log(tmp_path / "peer", 5)
+    before = youngest(os.getpid())
+    news = ask("follow", tmp_path / "peer")
+    next(news)
+    readers = youngest(os.getpid()) - before
+    start_and_stop(tmp_path / "peer")
+    for reader in readers:
+        os.kill(reader, signal.SIGKILL)
+    with pytest.raises(Unreadable, match="its peer has started"):
+        list(news)
+
+
+def test_follow_changes_nothing_until_the_peer_starts_and_then_uses_the_table_of_readers(peer):
+    before, others = everything(peer), youngest(os.getpid())
+    with closing(ask("follow", peer, first=LAST)) as news:
+        indexes = (row["index"] for row in news if "index" in row)
+        assert next(indexes) == LAST and everything(peer) == before
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log:
+            with log.write() as txn:
+                append_entries(txn, [entry(LAST + 1)])
+            assert next(indexes) == LAST + 1
+            readers = youngest(os.getpid()) - others
+            assert any("log/lock.mdb" in Path(f"/proc/{pid}/maps").read_text() for pid in readers)
+
+
+# --- damage ----------------------------------------------------------------------------------------------------------
+
+DAMAGE = {
+    "cut off": lambda path: os.truncate(path / "data.mdb", 3 * PAGE),
+    "cut off, and ends inside": lambda path: os.truncate(path / "data.mdb", 100),
+    "/ is missing": shutil.rmtree,
+    "data.mdb is missing": lambda path: (path / "data.mdb").unlink(),
+}
+
+
+@pytest.mark.parametrize("cause", DAMAGE)
+def test_a_lost_log_does_not_hide_the_state(real, cause):
+    intact = json.loads(run("get", real, "big", "--json")[1])
+    DAMAGE[cause](real / "log")
+    code, out, errors = run("get", real, "big", "--json")
+    assert (code, json.loads(out)) == (0, intact | {"last": None}) and cause in errors
+    code, out, _ = run("info", real, "--json")
+    assert code == 1 and json.loads(out)["applied"] == intact["at"] and cause in json.loads(out)["without_log"]
+    for words in (["get", real, "big", "--through-log"], ["log", real], ["verify", real]):
+        code, out, errors = run(*words)
+        assert code and cause in " ".join((out + errors).split()), words
+
+
+@pytest.mark.parametrize("cause", DAMAGE)
+def test_a_lost_state_does_not_hide_the_log(peer, cause):
+    intact = run("log", peer, "--json")[:2]
+    DAMAGE[cause](peer / "state")
+    assert run("log", peer, "--json")[:2] == intact
+    code, _, errors = run("get", peer, "key")
+    assert code and cause in errors
+
+
+def test_a_log_that_ends_inside_a_long_entry_shows_the_others(peer):
+    with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log:
+        for number in range(6):  # free pages in front, for the small ones of the last commit
+            with log.write() as txn:
+                txn.put("meta", b"boot", bytes([number]))
+                append_entries(txn, [entry(LAST)], append=False)
+        with log.write() as txn:
+            append_entries(txn, [entry(LAST + 1)._replace(data=b"long" * 25_000), entry(LAST + 2)])
+    file = peer / "log/data.mdb"
+    os.truncate(file, file.read_bytes().rindex(b"long") - 5 * PAGE)
+    code, out, errors = run("log", peer, "--json")
+    assert [json.loads(line)["index"] for line in out.splitlines()] == [*range(1, LAST + 1), LAST + 2]
+    assert code == 1 and "cut off" in errors
+    assert "cut off" in run("verify", peer)[1]
