@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import count
-from typing import Protocol
+from typing import Any, Protocol
 
 from shardkv.peer.server import GroupServer
-from shardkv.raftlog.machine import Operation, OperationOutcome, StateMachine
+from shardkv.protocol import Code
+from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, StateMachine
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.types import ZERO
 from shardkv.tools.legacy.machine import OLD_SUBMIT, old_reply
 from shardkv.tools.machines.client import CommandClient
 from shardkv.tools.machines.machine_peer import HostedMachine
@@ -34,7 +36,13 @@ class CommandServer:
             self._node.submit(Operation(*request.args), partial(self._reply, request))
 
     def _reply(self, request: Request, outcome: OperationOutcome) -> None:
-        request.reply(old_reply(outcome) if request.method == OLD_SUBMIT else self._encode(outcome))
+        if request.method == OLD_SUBMIT:
+            request.reply(old_reply(outcome))
+        elif isinstance(outcome, Applied) and type(outcome.reply) is not bytes:
+            # The client would take it for an error, and send the command again and again.
+            request.reply([int(Code.OK), outcome.reply])
+        else:
+            request.reply(self._encode(outcome))
 
 
 class _Group(Protocol):
@@ -58,3 +66,9 @@ class GroupClient(CommandClient):
         name = next(name for n in count(1) if (name := f"client-{n}") not in world.net.hosts)
         self.host = world._host(name)
         super().__init__(world.net.rpc(self.host), group._addresses, world.rng("group client", name), gid=group._gid)
+
+    def _decoded(self, reply: Any) -> OperationOutcome:
+        match reply:
+            case [Code.OK, returned]:  # the state machine has returned something else than bytes
+                return Applied(returned, ZERO)
+        return super()._decoded(reply)

@@ -11,6 +11,7 @@ import trio
 from shardkv import Maybe, Unavailable
 from shardkv.client.api import find_token
 from shardkv.protocol import COMMAND_BYTES_MAX, Code
+from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessGroup, Simulation, start_group
 from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
@@ -34,6 +35,30 @@ def test_with_simulated_peers() -> None:
     async def body(world) -> None:
         group = start_group(world, Bank)
         await use(group.client(), group.pause)
+
+    Simulation(1, 60)(body)
+
+
+@pytest.mark.parametrize("reply", [None, "done", [int(Code.LATER)], [int(Code.OK), b"done"]])
+def test_a_simulated_command_is_not_sent_again_because_its_reply_is_no_bytes(reply) -> None:
+    positions = set()
+
+    class Careless(StateMachine):
+        tables = ("rows",)
+
+        def apply(self, txn, command, at, tick):
+            positions.add(at.position)
+            return reply
+
+        def state_hash(self, txn):
+            return bytes(16)
+
+    async def body(world) -> None:
+        group = start_group(world, Careless)
+        await group.wait_leader()
+        with trio.fail_after(2):
+            assert await group.client().call(b"") == reply
+        assert len(positions) == 1
 
     Simulation(1, 60)(body)
 
