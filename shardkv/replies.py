@@ -400,7 +400,7 @@ def statuses_of(reply: Reply) -> list[ShardStatus]:
 
 
 def _status(row: Any) -> ShardStatus:
-    shard, state, num, gid, rows, size, sessions, tick = array(row, 8)
+    shard, state, num, gid, rows, size, sessions, tick = array(array(row)[:8], 8)  # a later release may add more
     numbers = (num, 0 if gid is None else gid, rows, size, sessions, tick)
     if type(state) is not str or any(type(number) is not int for number in numbers):
         raise CodecError(f"not the state of a shard: {shown(row)}")

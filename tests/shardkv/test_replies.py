@@ -60,6 +60,12 @@ def test_changes_reads_and_statuses_have_names() -> None:
     assert statuses_of(ok([STATUS])) == [ShardStatus(*STATUS)]
 
 
+def test_a_later_release_may_add_to_the_state_of_a_shard() -> None:
+    assert statuses_of(ok([[*STATUS, "new"]])) == [ShardStatus(*STATUS)]
+    with pytest.raises(CodecError):
+        statuses_of(ok([STATUS[:-1]]))
+
+
 def test_each_result_of_a_transaction_has_the_type_of_its_step() -> None:
     inner = Transact((Check(b"k"),), (SetStep(b"k", b"v"),), (GetStep(b"k"),))
     done = outcome_of(
