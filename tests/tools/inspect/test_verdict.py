@@ -167,7 +167,7 @@ def test_a_disk_that_knows_fewer_starts_than_the_peers_own_log_went_back(cluster
 def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
     new, old = Made(0, LOG, 9, compact=LogId(2, 8)).write(tmp_path), Made(0, LOG[:2], 2).write(tmp_path / "old")
     shutil.rmtree(new / "log")
-    assert "log/ is missing" in run("info", new)[2] and faults(new) == [("missing", ("server-1-0",))]
+    assert "log/ is missing" in run("info", new, "--json")[1] and faults(new) == [("missing", ("server-1-0",))]
     shutil.copytree(old / "log", new / "log")
     assert "log/ is older than state/" in run("verify", new)[1] and faults(new) == [("mixed", ("server-1-0",))]
 
