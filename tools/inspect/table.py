@@ -9,15 +9,17 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+from textwrap import wrap
 
 from shardkv.tools.inspect.words import Row, clock, safe
 
 HEADER = "  index term time (UTC)   operation"
 CLIENT_SHOWN = 6
 """How many hex digits of a client's number are shown."""
-WORDS_LEAST = 40
+WORDS_LEAST = 48
 """So many columns of a line are never cut off in favour of what follows the words."""
 
+_INDENT = " " * HEADER.index("operation")
 _FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
 _DATE = re.compile(r"^-- (\d{4}-\d\d-\d\d)\n", re.MULTILINE)
 
@@ -67,9 +69,11 @@ def _fields(operation: Row) -> str:
 
 
 class Screen:
-    """Prepares lines for standard output. Only a terminal gets them cut, and not if they must stay `whole`."""
+    """Prepares lines for standard output. Only a terminal gets them cut, and not if they must stay `whole`. With
+    `fold`, what follows the words of an operation goes to a line of its own if there is no room for it."""
 
-    def __init__(self, *, whole: bool = False) -> None:
+    def __init__(self, *, whole: bool = False, fold: bool = False) -> None:
+        self._fold = fold
         self._width = shutil.get_terminal_size().columns if sys.stdout.isatty() and not whole else None
         self._day = ""
 
@@ -78,23 +82,29 @@ class Screen:
         lines = _DATE.sub(self._once, lines)
         if self._width is None:
             return lines.replace("\t", "  ")
-        return "\n".join([fitted(line, self._width) for line in lines.split("\n")])
+        return "\n".join([fitted(line, self._width, fold=self._fold) for line in lines.split("\n")])
 
     def _once(self, date: re.Match[str]) -> str:
         before, self._day = self._day, date[1]
         return "" if before == self._day else date[0]
 
 
-def fitted(line: str, width: int) -> str:
-    """A line with at most `width` columns. The words of its operation are cut first. Notes stay whole."""
+def fitted(line: str, width: int, *, fold: bool = False) -> str:
+    """A line with at most `width` columns. Its shard goes first, then the end of its words, then its session. Notes stay
+    whole. For `fold`, see `Screen`."""
     from rich.cells import cell_len, set_cell_size
 
     def cut(text: str, room: int) -> str:
         return text if cell_len(text) <= room else set_cell_size(text, max(room - 3, 0)) + "..."
 
-    if line.startswith("--"):
-        return line
     words, _, after = line.partition("\t")
-    if not after:
-        return cut(words, width)
-    return cut(f"{cut(words, max(width - cell_len(after) - 2, WORDS_LEAST))}  {after}", width)
+    if line.startswith("--") or cell_len(words) + cell_len(after) + 2 * bool(after) <= width:
+        return line.replace("\t", "  ")
+    if fold and after:
+        return "\n".join([cut(words, width), *wrap(after, width, initial_indent=_INDENT, subsequent_indent=_INDENT)])
+    parts = [part for part in after.split("  ") if part and not part.startswith("shard ")]
+    least = min(cell_len(words), WORDS_LEAST)
+    while parts[1:] and least + cell_len("  ".join(["", *parts])) > width:
+        parts.pop()
+    tail = "  ".join(["", *parts])
+    return cut(cut(words, max(width - cell_len(tail), least)) + tail, width)

@@ -260,7 +260,7 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     if as_json:
         show((with_old_keys("history", row) for row in found.rows()), as_json, str)
     else:
-        screen = Screen(whole=in_hex)
+        screen = Screen(whole=in_hex, fold=True)
         for lines in _history_lines(found):
             click.echo(screen.text(lines))
     sys.exit(NEGATIVE if found.damaged else 0)
