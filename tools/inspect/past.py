@@ -124,6 +124,8 @@ class Past:
             empty = replace(there, base=ZERO)
             self._player = self._held.enter_context(start(source, empty, None, self._shards)).player
             self.start = "an empty state"
+            if source is not self._peer:
+                self.start += f", then {name}, as of index {there.stored.index}"
         self.start = self.start or f"{name}, as of index {there.stored.index}"
         yield from self._entries(self._peer, view, low - 1, quietly=True)
         yield from self._entries(source, view, min(there.stored.index, last))

@@ -125,7 +125,7 @@ def test_a_line_fits_a_terminal_and_keeps_its_outcome() -> None:
     line = fitted(f"     7    2 08:00:00.323 put k = {'漢' * 60}\t-> done, version 1  shard 2  [27077d#1]", 90)
     assert cell_len(line) == 90 and line.endswith("...  -> done, version 1  [27077d#1]")
     assert fitted("x" * 70 + "\t-> refused: no such key  [27077d#1]", 80).endswith("...  -> refused: no such key")
-    assert fitted("x" * 70 + "\t-> done  by token shop", 80, fold=True).split()[1:] == ["->", "done", "by", "token", "shop"]
+    assert fitted("x" * 70 + "\t-> done  by token shop", 80, fold=True).endswith("  -> done  by token shop")
     assert fitted("short\t[1#1]", 80) == "short  [1#1]" and len(fitted("x" * 99 + "\t" + "y" * 99, 60)) == 60
 
 
