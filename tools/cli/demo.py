@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import json_option, put_out, put_table, run
+from shardkv.tools.cli.common import json_option, put_out, put_table, run, told_to_end
 from shardkv.tools.failure import NEGATIVE, fail
 
 if TYPE_CHECKING:
@@ -52,6 +52,7 @@ def demo(
     """
     if store == "kvsrv" and peers is not None:
         fail("--peers needs --store kvraft: a kvsrv is a single server", 2)
+    told_to_end()
     counts = [1] if store == "kvsrv" else [int(peers)] if peers else [3] if html else [3, 5]
     outcomes = [_one(count, store, down, lease_reads, keep, html, as_json) for count in counts]
     if not as_json:

@@ -228,7 +228,8 @@ async def test_an_interrupted_up_leaves_no_peer(tmp_path: Path) -> None:
     assert cluster.running() == []
 
 
-async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
+async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path, number: int) -> None:
     command = [sys.executable, "-m", "shardkv.tools.cli.main", "demo", "--peers", "3"]
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
@@ -237,7 +238,7 @@ async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path) -> None:
             )
             while not list(tmp_path.glob("*/cluster/server-0-0")):
                 await trio.sleep(0.01)
-            demo.send_signal(signal.SIGINT)
+            demo.send_signal(number)
     assert demo.returncode == 130 and not list(tmp_path.iterdir())
 
 
