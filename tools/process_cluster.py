@@ -13,6 +13,7 @@ import trio
 import shardkv
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
+from shardkv.places import peer_name
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.cluster.local import END_S, USABLE_S, ClusterError, Layout, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.peer_calls import network
@@ -43,6 +44,18 @@ class _ConnectsForEachCall(ControllerClient):
                 return await ControllerClient(rpc, self._manifest.controllers)._call(*args, **options)
             finally:
                 self._sent += rpc.requests_sent
+
+
+def _why_no_config(info: dict[str, Any], name: str, manifest: Manifest) -> str:
+    """Why `info` does not say which configuration the peer `name` would recover. Empty if it does."""
+    owner, config = peer_name(info["gid"], info["peer"]), info["config_committed"]
+    if (owner, info["cluster"]) != (name, manifest.cluster.hex()):
+        return f"its directory is that of {owner} of cluster {info['cluster']}"
+    if config is None or "damaged" in config:
+        return str(config["damaged"] if config else info["without_state"] or info["without_log"] or "it stores none")
+    if info["recovers"]["contradiction"]:
+        return "log/ and state/ do not fit, one may be an old copy"
+    return "a record is damaged: see `shardkv inspect verify`" if info["records_wrong"] else ""
 
 
 @LocalCluster.register  # it was one in the first release
@@ -82,7 +95,8 @@ class ProcessCluster:
         """The configuration that one controller peer would recover from its own disk, whether it runs or is dead. No peer
         is asked. A running peer may take two seconds to store that a change is committed.
 
-        Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read.
+        Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read. So it does if
+        the disk is damaged, or is that of another peer.
         """
         if name not in (controllers := self.addresses(0)):
             raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
@@ -90,10 +104,9 @@ class ProcessCluster:
             info = await trio.to_thread.run_sync(peer_info, self.folder / name)
         except Unreadable as error:
             raise ClusterError(error.message) from error
-        config = info["config_committed"]
-        if config is None or "damaged" in config:
-            why = config["damaged"] if config else info["without_state"] or info["without_log"] or "it stores none"
+        if why := _why_no_config(info, name, self._local.manifest):
             raise ClusterError(f"{name} has no configuration that can be read: {why}")
+        config = info["config_committed"]
         if config["num"] == 0:  # it is not stored
             return ShardConfig.initial(self._local.manifest.shards)
         return ShardConfig.from_json(config["json"])

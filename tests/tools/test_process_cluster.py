@@ -48,3 +48,34 @@ def test_a_controller_that_has_never_run_has_configuration_0(tmp_path: Path) -> 
     cluster = ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1, shards=4)
     cluster._local.prepare(cluster.layout)
     assert cluster.run(cluster.stored_config, "server-0-0") == ShardConfig.initial(4)
+
+
+@pytest.mark.parametrize("source", ["ours/server-0-1", "other/server-0-0"])
+def test_the_disk_of_another_peer_gives_no_configuration(tmp_path: Path, source: str) -> None:
+    ours, other = (ProcessCluster(tmp_path / name, groups=1, replicas=1) for name in ("ours", "other"))
+    for cluster in (ours, other):
+        cluster.folder.mkdir(exist_ok=True)
+        cluster._local.prepare(cluster.layout)
+    shutil.rmtree(ours.folder / "server-0-0")
+    (tmp_path / source).rename(ours.folder / "server-0-0")
+    with pytest.raises(ClusterError, match=r"server-0-0 has no configuration .* is that of"):
+        ours.run(ours.stored_config, "server-0-0")
+
+
+def test_a_log_that_is_damaged_or_older_than_its_state_gives_no_configuration(tmp_path: Path) -> None:
+    cluster = ProcessCluster(tmp_path, ctrl_peers=1, groups=1, replicas=1)
+    cluster._local.prepare(cluster.layout)
+    log, state = (tmp_path / "server-0-0" / name / "data.mdb" for name in ("log", "state"))
+    old_log, old_state = log.read_bytes(), state.read_bytes()
+    with cluster:
+        cluster.run(cluster.stop, "server-0-0")
+    new_log = log.read_bytes()
+    log.write_bytes(old_log)
+    with pytest.raises(ClusterError, match="log/ and state/ do not fit"):
+        cluster.run(cluster.stored_config, "server-0-0")
+    state.write_bytes(old_state)
+    log.write_bytes(new_log)
+    assert cluster.run(cluster.stored_config, "server-0-0").num == 1  # from the log alone
+    log.write_bytes(new_log.replace(b"cleaned", b"CLEANED"))  # in the last entry of the change
+    with pytest.raises(ClusterError, match="a record is damaged"):
+        cluster.run(cluster.stored_config, "server-0-0")
