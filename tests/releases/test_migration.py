@@ -28,6 +28,7 @@ from shardkv.tools.cluster.settings import need_manifest, read_settings
 from shardkv.tools.cluster.toml_file import TomlTable
 from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.inspect.export import restore_peer
+from shardkv.tools.inspect.verdict import judge
 from shardkv.tools.migration import new_peers, old_cluster
 from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
 from shardkv.tools.rolling_upgrade import stored_level
@@ -106,6 +107,7 @@ def test_keys_and_configuration_are_migrated(cases, name):
     call("upgrade", "--dir", cases / name)
     assert on_disk(cases / name) == of_case(cases / name)
     assert stored_level(cases / name, need_manifest(cases / name)) == (LEVEL, ())
+    assert judge([cases / name]).result == "fine"
 
 
 def test_the_data_of_another_peer_at_the_same_path_proves_no_level(cases):

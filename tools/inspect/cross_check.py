@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations
+from shlex import quote
 from typing import NamedTuple
 
 from shardkv.raftlog.types import ZERO, LogId
@@ -91,7 +92,7 @@ class Group:
 def replace_command(disk: Disk) -> str:
     """The command that gives a peer a new disk."""
     if disk.place.is_dir() or disk.owner is None:
-        return f"`shardkv peer replace {disk.label} --dir {disk.place.parent}`"
+        return f"`shardkv peer replace {disk.label} --dir {quote(str(disk.place.parent))}`"
     return f"`shardkv peer replace {disk.owner.name}`"
 
 
@@ -144,7 +145,8 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
             advice = (
                 f"Do not start {listed(names)} together, as `shardkv up` would: they can elect a leader that lacks these "
                 f"entries. Copy all directories. Start {listed(holders)} and {few} of the others with `shardkv peer start "
-                "NAME`. Start the rest when `shardkv status` shows that those have caught up."
+                "NAME`, not one that another finding warns of. Start the rest when `shardkv status` shows that those "
+                "have caught up."
             )
         evidence = (
             f"{witness.label} has stored that {position(at)} is committed",
@@ -190,7 +192,8 @@ def went_back(disk: Disk, text: str, *evidence: str) -> Finding:
     """The finding about a peer that is proved to be older than it once was."""
     advice = (
         f"Do not start {disk.label}: it would vote, and has forgotten what it promised. Put its newest directory back. "
-        f"If that is lost, start the other peers and run {replace_command(disk)}."
+        f"If that is lost, start the other peers and run {replace_command(disk)}. Only if all peers were restored from "
+        "one backup, start them all."
     )
     return Finding("fault", "rolled-back", str(disk.place), text, (disk.label,), evidence, OLD_COPY, advice)
 
@@ -215,7 +218,7 @@ FORK = "a peer voted after it had forgotten a vote or entries, as it does on an 
 
 
 def _rescue(log: Log | None) -> str:
-    where = "DIR" if log is None else log.disk.place
+    where = "DIR" if log is None else quote(str(log.disk.place))
     return (
         "Stop the group and copy its directories: acknowledged writes may be on one disk only. `shardkv inspect diff` shows "
         f"where the logs part, and `shardkv inspect log {where}` the writes. Then replace the peers whose writes you give up."

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from shlex import quote
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.tools.inspect.cross_check import Group, replace_command
@@ -161,7 +162,7 @@ def _lost(path: Path, group: Group | None, size: int) -> Finding:
     evidence = (
         f"group {_gid(path.name)} has " + (f"{size} voters; " if size else "") + f"intact: {listed(left) or 'no peer'}"
     )
-    command = f"`shardkv peer replace {path.name} --dir {path.parent}`"
+    command = f"`shardkv peer replace {path.name} --dir {quote(str(path.parent))}`"
     advice = f"If you have it, put it back as it was. {way_on(command, left, size)}"
     cause = "it was deleted or moved, or its disk is not mounted"
     return Finding("fault", "missing", str(path), text, (path.name,), (evidence,), cause, advice)

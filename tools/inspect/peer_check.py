@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from shlex import quote
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import ZERO
@@ -62,7 +63,7 @@ def _cause(text: str, gone: list[str]) -> tuple[str, str]:
 
 
 def _advice(disk: Disk, group: Group | None, kind: str, gone: list[str]) -> str:
-    repair = f"`shardkv inspect repair {disk.place} NEW` copies what is readable."
+    repair = f"`shardkv inspect repair {quote(str(disk.place))} NEW` copies what is readable."
     if group is None or (len(group.disks) == 1 and group.size != 1):
         return (
             f"Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything. {repair}"
@@ -86,7 +87,9 @@ def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
     if words.dead and not (facts and facts.running):
         death = words.deaths[-1]
         evidence = (f"{words.file} says so at {clock(death.time_ms)}",)
-        advice = f"Remove the cause, then run `shardkv peer start {disk.place.name} --dir {disk.place.parent}`."
+        advice = (
+            f"Remove the cause, then run `shardkv peer start {disk.place.name} --dir {quote(str(disk.place.parent))}`."
+        )
         text = f"it ended with an error: {death.why}"
         yield Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
     if facts is None or facts.shape is None or disk.owner is None or disk.owner.name != disk.place.name:

@@ -73,7 +73,7 @@ def page(
     axis = Axis(0.0, max(end - begin, 1) / 1000, unit="s")
     text = f"{len(shown)} events in {span(end - begin)}, from {clock(begin)} UTC."
     if len(shown) < len(found):
-        text += f" {len(found) - len(shown)} more events have no time. `shardkv inspect timeline` lists them."
+        text += f" Without a time, and only in `shardkv inspect timeline`: {len(found) - len(shown)} more."
     lanes = [*_changes(configs, begin, axis.end), *_peers(traces, shown, begin, axis.end)]
     blocks: list[Block] = [Lanes("Peers over time", lanes, KINDS, axis, timed=True)]
     if steps := [event for event in shown if event.kind == "client"]:

@@ -16,7 +16,7 @@ from shardkv.tools.inspect.timeline_page import page
 from shardkv.tools.inspect.verdict_text import COLUMNS, HEADS, cells, details, headline, title, what_was_seen
 from shardkv.tools.page import Grid, Note, Page
 
-WORDS = {"fine": "Fine", "partial": "Not everything was checked", "faulty": "Faulty"}
+WORDS = {"fine": "Fine", "partial": "Partly checked", "faulty": "Faulty"}
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:

@@ -20,6 +20,7 @@ from shardkv.tools.inspect.timeline import Configuration, PeerTrace, events
 from shardkv.tools.inspect.timeline_page import page
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
+from tests.tools.inspect.small_peer import damage_record
 from tests.tools.seen import Seen
 
 LOG = [noop(2, 2, 0), *commands(3, 6, 2), noop(7, 3, 1, 2), *commands(8, 9, 3)]
@@ -113,6 +114,13 @@ def test_a_damaged_peer_is_told_and_the_others_are_shown(tmp_path: Path) -> None
     code, out, err = run("timeline", *directories)
     assert code == 1 and err.count("\n") == 1 and "server-1-1" in err
     assert "server-1-0" in out and "leads term 2" in out
+
+
+def test_a_damaged_entry_is_told_and_the_rest_of_its_peer_is_shown(tmp_path: Path) -> None:
+    directory = cluster(tmp_path)[1]
+    damage_record(directory, "log", "entries", (4).to_bytes(8, "big"))
+    code, out, err = run("timeline", directory)
+    assert code == 1 and "entry 4 cannot be read" in err and "leads term 3" in out
 
 
 # --- the page --------------------------------------------------------------------------------------------------------
