@@ -56,6 +56,7 @@ from shardkv.tools.cluster.processes import (
     take_lock,
 )
 from shardkv.tools.cluster.settings import (
+    MAX_EXPORTS,
     MAX_GROUP_PEERS,
     GroupSpec,
     Manifest,
@@ -110,6 +111,8 @@ class Layout:
         for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
             if not 1 <= getattr(self, name) <= most:
                 raise WrongCall(f"--{name.replace('_', '-')} {getattr(self, name)}: it must be 1..{most}")
+        if not 0 <= self.keep_exports <= MAX_EXPORTS:
+            raise WrongCall(f"--keep-exports {self.keep_exports}: it must be 0..{MAX_EXPORTS}")
         if self.store == "kvsrv" and self.ctrl_peers != 1:
             raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
 

@@ -244,7 +244,9 @@ def test_an_unknown_peer_is_told_with_those_that_there_are(tmp_path: Path) -> No
         LocalCluster(tmp_path).pause("server-1-9")
 
 
-@pytest.mark.parametrize("wrong", [{"ctrl_peers": 0}, {"groups": 0}, {"replicas": 10}, {"store": "kvsrv"}])
+@pytest.mark.parametrize(
+    "wrong", [{"ctrl_peers": 0}, {"groups": 0}, {"replicas": 10}, {"store": "kvsrv"}, {"keep_exports": 10_001}]
+)
 def test_an_impossible_layout_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(ClusterError):
         Layout(**wrong)  # type: ignore[arg-type]
