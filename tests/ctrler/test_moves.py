@@ -14,6 +14,7 @@ from shardkv.ctrler.moves import Move, Mover, ShardGroup, UnexpectedReply
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State
 from shardkv.protocol import EMPTY_SUMMARY, Install, Put, encode_command
+from shardkv.raftlog.types import LEVEL
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld, simulate
@@ -46,7 +47,7 @@ def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_free
     before the freeze. Any peer that has applied it gives the pages, also without a leader."""
 
     async def body(world: SimWorld) -> None:
-        source, target = (SimGroup(world, gid, 3, lambda: GroupMachine(1)) for gid in (1, 2))
+        source, target = (SimGroup(world, gid, 3, lambda: GroupMachine(1), level=LEVEL) for gid in (1, 2))
         source.start()
         target.start()
         leader = await source.wait_leader()

@@ -21,6 +21,7 @@ from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
 from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
+from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import NumberedReadTxn, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.group import SimGroup, server_name
@@ -71,7 +72,7 @@ def test_a_snapshot_is_not_resumed_in_a_snapshot_from_which_rows_were_removed_me
         pass
 
     async def body(world: SimWorld) -> None:
-        group = SimGroup(world, 1, 3, lambda: Machine(2), limits=LIMITS)
+        group = SimGroup(world, 1, 3, lambda: Machine(2), limits=LIMITS, level=LEVEL)
         group.start()
         leader = await group.wait_leader()
         late = (leader + 1) % 3

@@ -22,7 +22,7 @@ from importlib import import_module
 
 from shardkv.raftlog.machine import AppliedAt, StateMachine, plain
 from shardkv.raftlog.sessions import apply_operation
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.legacy.names import legacy_options
 
@@ -61,7 +61,7 @@ def outcomes(machine: Callable[[], StateMachine], commands: Sequence[bytes], *, 
         one = machine() if restart else one
         with engine.write() as txn:
             try:
-                reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index)))
+                reply = apply_operation(one, txn, plain(command), AppliedAt(LogId(1, index), 0, LEVEL))
             except Exception as error:  # tidy: whatever it is, it would end the peer
                 raise AssertionError(f"{_named(commands, index)} raised {type(error).__name__}: {error}") from error
             rows = blake2b(digest_size=16)
