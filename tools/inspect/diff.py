@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from shardkv.tools.inspect.commitment import Commitment, Committed
+from shardkv.tools.inspect.readable import TRIES_MAX
 
 SketchRow = list[Any]
 """[index, term, digest, kind, voters | null], as in `traces`."""
@@ -32,7 +33,7 @@ Version = tuple[int, str | None]
 @dataclass
 class LogCopy:
     """A peer's log, read forward. `head` is from `traces.heading`. `durable` is the last index that the peer has
-    stored as committed."""
+    stored as committed. `gaps` are the entries before `row` that cannot be read: (first, last, the reason in words)."""
 
     label: str
     place: Path
@@ -40,13 +41,14 @@ class LogCopy:
     rows: Iterator[SketchRow]
     row: SketchRow | None = None
     last: int = 0
+    gaps: list[tuple[int, int, str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         applied = self.head["applied"]
         self.durable = max(int(self.head["commit"]), int(applied[1]))
         if self.head["intent"] == applied:  # its next start finishes the installation of this snapshot
             self.head = {**self.head, "base": applied}
-            kept = any(row[:2] == applied[::-1] for row in self.rows)
+            kept = any(row[:2] == applied[::-1] and row[3] != "gap" for row in self.rows)
             self.rows = self.rows if kept else iter(())
         self.last = self.base = int(self.head["base"][1])
         self.advance()
@@ -62,10 +64,18 @@ class LogCopy:
         return self.head["peer"], self.head["incarnation"]
 
     def advance(self) -> None:
-        """Go to the next entry."""
-        self.row = next(self.rows, None)
-        if self.row is not None:
-            self.last = self.row[0]
+        """Go to the next entry that can be read."""
+        self.gaps = []
+        while (row := next(self.rows, None)) is not None and row[3] == "gap":
+            self.gaps.append((row[0], row[1], row[2]))
+            self.last = min(row[1], row[0] + TRIES_MAX)  # the last index of the log may itself be damaged
+        self.row = row
+        if row is not None:
+            self.last = row[0]
+
+    def damage_at(self, index: int) -> str:
+        """Why this entry cannot be read; "" if it can, or if the log does not have it."""
+        return next((text for first, last, text in self.gaps if first <= index <= last), "")
 
 
 @dataclass
@@ -73,10 +83,10 @@ class Range:
     """Consecutive indexes with the same result: a line of `diff`, and an object of `diff --json`.
 
     `state`: agree, missing (some peers do not have the entries yet), conflict (they have different ones), gap (a log
-    has a hole), compacted (no peer has them any more). `terms`: the term at each peer that has the first entry.
-    `committed`: in a conflict, the peers that have stored that their entry is committed. `fatal`: no crash explains
-    it, and `why` says which rule is broken. `diverged`: in a conflict, the peers that differ from a majority which
-    agrees.
+    has a hole, or entries that cannot be read), compacted (no peer has them any more). `terms`: the term at each peer that
+    has the first entry. `committed`: in a conflict, the peers that have stored that their entry is committed. `fatal`: no
+    crash explains it, and `why` says which rule is broken. `diverged`: in a conflict, the peers that differ from a
+    majority which agrees.
     """
 
     first: int
@@ -172,8 +182,8 @@ def compare(
     merge = _Merge(copies)
     merge.ended = on_merged is None
     index = min((c.row[0] for c in copies if c.row is not None), default=1)
-    index = min([index, *(c.base for c in copies if c.base)])
-    while any(c.row is not None for c in copies) or any(c.base >= index for c in copies):
+    index = min([index, *(c.base for c in copies if c.base), *(c.gaps[0][0] for c in copies if c.gaps)])
+    while any(c.row is not None or max(c.base, c.last) >= index for c in copies):
         held = {c.label: c.row for c in copies if c.row is not None and c.row[0] == index}
         found = ranges.add(_at(index, copies, held))
         if found.state not in ("agree", "compacted") and done.first_difference is None:
@@ -182,7 +192,8 @@ def compare(
         done.entries += bool(held)
         if not merge.ended:
             one = merge.at(index, held)
-            one.committed = "yes" if one.state == "committed" or not held else known.of((one.term, index))
+            if held:
+                one.committed = "yes" if one.state == "committed" else known.of((one.term, index))
             merged.add(one)
         for copy in copies:
             if copy.row is not None and copy.row[0] == index:
@@ -205,17 +216,19 @@ def _copies(copies: Sequence[LogCopy]) -> Iterator[list[str]]:
 def _at(index: int, copies: Sequence[LogCopy], held: dict[str, SketchRow]) -> Range:
     terms = {label: int(row[1]) for label, row in held.items()}
     versions: dict[str, Version] = {label: (row[1], row[2]) for label, row in held.items()}
-    missing, compacted, gaps = [], [], []
+    missing, compacted, gaps = [], [], {}
     for copy in copies:
         if copy.label in held:
             continue
-        if index <= copy.base or (copy.row is not None and copy.head["running"]):
+        if damage := copy.damage_at(index):
+            gaps[copy.label] = f"in the log of {copy.label}, {damage}"
+        elif index <= copy.base or (copy.row is not None and copy.head["running"]):
             compacted.append(copy.label)  # a running peer may have compacted more since its base was read
             if index == copy.base:
                 terms[copy.label] = int(copy.head["base"][0])
                 versions[copy.label] = (terms[copy.label], None)
         elif copy.row is not None:
-            gaps.append(copy.label)
+            gaps[copy.label] = f"the log of {copy.label} has a hole here"
         else:
             missing.append(copy.label)
     committed = [c.label for c in copies if c.durable >= index]
@@ -227,12 +240,14 @@ def _at(index: int, copies: Sequence[LogCopy], held: dict[str, SketchRow]) -> Ra
         found.fatal = bool(found.why)
         found.diverged = _diverged(versions)
     elif gaps:
-        found.state, found.missing, found.fatal = "gap", missing + gaps, True
-        found.why = f"the log of {', '.join(gaps)} has a hole here"
+        found.state = "gap"
     elif not held:
         found.state = "compacted"
     elif missing:
         found.state = "missing"
+    if gaps:
+        found.missing, found.fatal = [*missing, *gaps], True
+        found.why = "; ".join(filter(None, [found.why, *gaps.values()]))
     if missing and any(c.durable >= index for c in copies if c.label in missing):
         found.fatal = True
         found.why = found.why or "a peer has committed it and does not have it"
@@ -301,7 +316,11 @@ class _Merge:
                 best = merged
                 chosen = voters
         if best is None:
-            return MergedRange(index, index, 0, "compacted", self._compacted(index), len(self._voters))
+            by = self._compacted(index)
+            if not by and any(copy.damage_at(index) for copy in self._copies.values()):
+                self.ended = True
+                return MergedRange(index, index, 0, "short", by, len(self._voters))
+            return MergedRange(index, index, 0, "compacted", by, len(self._voters), "yes")
         if best.state == "short" and self._compacted(index):
             best.state = "compacted"
         self.ended = best.state == "short"

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
+from shardkv.places import peer_name
 from shardkv.tools.failure import NEGATIVE, fail
 from shardkv.tools.inspect.timeline import PeerTrace, entries_told, journal_events
 from shardkv.tools.inspect.words import clock
@@ -78,12 +79,13 @@ def _elections(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) ->
     gid = group[0].gid
     for trace in group:
         for node in hosts[trace.name]:
+            other = "" if node.other is None else peer_name(gid, node.other)
             if node.kind == "vote":
-                asked = first.get((f"server-{gid}-{node.other}", "candidate", node.term))
+                asked = first.get((other, "candidate", node.term))
                 if asked is not None:
                     node.after.append(asked)
             elif node.kind == "follow":
-                leader = first.get((f"server-{gid}-{node.other}", "leader", node.term))
+                leader = first.get((other, "leader", node.term))
                 if leader is not None:
                     node.after.append(leader)
             elif node.kind == "leader":
@@ -136,7 +138,7 @@ def _entries(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> N
     for term, held in sorted(holds.items()):
         if term not in leaders:
             continue
-        host = f"server-{gid}-{leaders[term]}"
+        host = peer_name(gid, leaders[term])
         first, last = min(h[2] for h in held), max(h[3] for h in held)
         appended = HostEvent(host, f"has appended the entries {first}..{last} of term {term}", "append", term)
         if _append(hosts, host, term, appended):
@@ -154,10 +156,10 @@ def _moves(traces: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> No
         leaders = {told["term"]: told["leader"] for p in group for told in p.told if told["type"] == "noop"}
         for _, told, committed in entries_told(group):
             step = told.get("step") or told.get("record")
-            if committed != "yes" or step not in _EARLIER:
+            if committed != "yes" or step not in _EARLIER or told["term"] not in leaders:
                 continue
             key = (str(step), gid, int(told.get("shard", 0)), int(told["num"]))
-            host = f"server-{gid}-{leaders.get(told['term'])}"
+            host = peer_name(gid, leaders[told["term"]])
             where = f"shard {told['shard']}, configuration {told['num']}" if "shard" in told else f"{told['num']}"
             node = HostEvent(
                 host, f"{clock(told['time_ms'])} entry {told['index']}: {step} {where}", "entry", told["term"]

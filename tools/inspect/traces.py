@@ -3,7 +3,8 @@
 Both answers begin with the object of `heading`; that of `trace` also has the `shape` of the log, if it can be read.
 Then come, for a peer with a log:
 
-    sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing logs
+    sketch   {"rows": [[index, term, digest, kind, voters | null] ...]}, for comparing logs. In place of entries that
+             cannot be read, the row is [first, last, text, "gap", null]
     trace    objects of these types, for showing what happened
         journal  time_ms boot name term peer owner
         run      first last term from_ms to_ms           consecutive entries of one term
@@ -57,7 +58,7 @@ from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect import info
 from shardkv.tools.inspect.directory import OpenPeer, open_log
-from shardkv.tools.inspect.log import digest, entries
+from shardkv.tools.inspect.log import digest
 from shardkv.tools.inspect.readable import Gap, indexes, readable_entries
 from shardkv.tools.inspect.survey import MAY_MOVE, log_shape
 from shardkv.tools.inspect.words import Row
@@ -91,11 +92,14 @@ def sketch(directory: Path) -> Iterator[Row]:
         if "log" not in peer.engines:
             return
         rows: list[list[object]] = []
-        for entry in entries(peer.log):
-            members = None
-            if entry.kind is EntryKind.MEMBERSHIP:
-                members = _voters(unpack_membership(loads(entry.data)))
-            rows.append([entry.id.index, entry.id.term, digest(entry).hex(), entry.kind.name.lower(), members])
+        with peer.log.read() as txn:
+            first, last = indexes(txn)
+        for entry in readable_entries(peer.log, first, last):
+            if isinstance(entry, Entry):
+                members = _voters(unpack_membership(loads(entry.data))) if entry.kind is EntryKind.MEMBERSHIP else None
+                rows.append([entry.id.index, entry.id.term, digest(entry).hex(), entry.kind.name.lower(), members])
+            elif entry.damage:
+                rows.append([entry.first, entry.last, entry.text, "gap", None])
             if len(rows) == BATCH:
                 yield {"rows": rows}
                 rows = []

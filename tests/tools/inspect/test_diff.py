@@ -11,6 +11,7 @@ import pytest
 from shardkv.raftlog.types import LogId
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import Made, commands, noop
+from tests.tools.inspect.small_peer import damage_record
 
 OLD = [noop(2, 2, 0), *commands(3, 9, 2)]
 
@@ -34,6 +35,26 @@ def test_equal_logs_have_no_difference(tmp_path: Path) -> None:
     code, lines = differ(tmp_path, *(Made(peer, OLD, 9) for peer in range(3)))
     assert (code, states(lines), lines[-1]["first_difference"]) == (0, [(1, 9, "agree")], None)
     assert merged(lines) == [(1, 1, "committed"), (2, 9, "committed")]
+
+
+@pytest.mark.parametrize(
+    ("index", "expected"),
+    [
+        (1, [(1, 1, "gap"), (2, 9, "agree")]),
+        (4, [(1, 3, "agree"), (4, 4, "gap"), (5, 9, "agree")]),
+        (9, [(1, 8, "agree"), (9, 9, "gap")]),
+    ],
+)
+@pytest.mark.parametrize("damaged", [1, 2])
+def test_it_reads_on_past_a_damaged_entry(tmp_path: Path, index: int, expected: list[Any], damaged: int) -> None:
+    directories = [Made(peer, OLD, 5).write(tmp_path) for peer in range(2)]
+    for directory in directories[:damaged]:
+        damage_record(directory, "log", "entries", index.to_bytes(8, "big"))
+    code, out, _ = run("diff", "--json", "--merge", *directories)
+    lines = [json.loads(line) for line in out.splitlines()]
+    assert (code, states(lines)) == (1, expected)
+    assert f"server-1-0, entry {index} cannot be read" in lines[-1]["first_difference"]["why"]
+    assert "compacted" not in [state for _, _, state in merged(lines)]
 
 
 def test_a_lag_is_no_fault(tmp_path: Path) -> None:
