@@ -128,10 +128,9 @@ def check_structure(path: Path) -> None:
 
 def check_pages(path: Path, trusted: Callable[[Path], bool] = lambda path: False) -> int | None:
     """Check a database. Returns the length of the file if it is too short but sound, otherwise None. Raises
-    `DamagedFile`. If `trusted` says yes, only the head is checked."""
+    `DamagedFile`. `trusted` is asked only if the file looks wrong. If it says yes, only the head counts."""
     shape = read_file_sizes(path)
-    if not trusted(path):
-        check_meta_pages(path, trusted)
+    check_meta_pages(path, trusted)
     if shape.size_bytes >= shape.needed_bytes:
         return None
     if not trusted(path) and (wrong := verify_pages(path)):

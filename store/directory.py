@@ -43,13 +43,15 @@ def take_ownership(path: Path) -> int:
     owner = os.open(path / OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         _lock(owner)
+        if not os.path.samestat(os.fstat(owner), (path / OWNER_FILE).stat()):  # it may have waited for a migration
+            raise CannotOpen(f"{path} was replaced while this process waited for it: start again")
         os.ftruncate(owner, 0)
         os.write(owner, b"%d\n" % os.getpid())
     except BlockingIOError:
         who = os.read(owner, 20).decode("ascii", "replace").strip()
         os.close(owner)
         raise CannotOpen(f"{path} is in use by another process{who and f', {who}'}: stop it first") from None
-    except OSError:
+    except (OSError, CannotOpen):
         os.close(owner)
         raise
     _owned.add(owner)
@@ -78,12 +80,19 @@ def end_ownership(owner: int) -> None:
         os.close(owner)
 
 
-def has_owner(path: Path) -> bool:
-    """A process has the database open for writing. False if this user may not look: then compare `mark`. Asking changes
-    nothing, and keeps nobody from becoming the owner."""
+def has_owner(path: Path, *, strict: bool = False) -> bool:
+    """A process has the database open for writing. False if this user may not look: then compare `mark`. With `strict`,
+    that raises `PermissionError`.
+
+    Asking changes nothing, but takes the lock for a moment. A peer of 0.2.0 that starts in that moment gives up, so ask
+    seldom."""
     try:
         owner = os.open(path / OWNER_FILE, os.O_RDONLY | os.O_CLOEXEC)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except PermissionError:
+        if strict:
+            raise
         return False
     try:
         fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)

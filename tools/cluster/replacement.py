@@ -64,7 +64,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
             raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
         if manifest is not None and local and not manifest.groups[settings.gid].created:
             raise ClusterError(f"{name} is not made yet: run `shardkv up`")
-        if has_owner(settings.directory / "log") or (local and cluster.process(name).is_running()):
+        if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
             raise WrongCall(f"{name} runs: end it first" + (f" (`shardkv peer kill {name}`)" if local else ""))
         async with network(settings.cluster, settings.secret) as rpc:
             settings, at = await _agreed(cluster, rpc, settings, limit_s)

@@ -54,9 +54,9 @@ from shardkv.raftlog.storage import (
     write_journal,
 )
 from shardkv.raftlog.types import ZERO, HardState, LogId, Membership, Mode
-from shardkv.store.data_file import read_file_sizes
+from shardkv.store.data_file import check_meta_pages, read_file_sizes
 from shardkv.store.directory import DATA_FILE, has_owner, sync_file
-from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
+from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.directory import environments, structure_findings, tables_of
@@ -126,17 +126,18 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
     if any(has_owner(path) for path in paths.values()):
         raise CannotOpen(f"{directory} is in use: stop its peer first")
     must_be_new(new)
-    found = {kind: structure_findings(path) for kind, path in paths.items()}
-    if unclear := [text for text in found["log"] if "meta page" in text]:
-        raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
     with ExitStack() as stack:
         with watching(paths.values()) as stopped:
             if not stopped:
                 raise Started(directory)
+            if unclear := _unclear_commit(paths["log"]):
+                raise CannotOpen(f"{directory}: {unclear[0]}: term and vote are unknown, use `shardkv peer replace`")
+            found = {kind: structure_findings(path) for kind, path in paths.items()}
+            unclear_state = _unclear_commit(paths["state"])
             halves = _halves(stack, paths, new.absolute().parent)
         survey = _survey(directory, halves)
         losses = [text for half in halves.values() for texts in half.bad.values() for text in texts]
-        losses += [text for text in found["state"] if "meta page" in text]
+        losses += unclear_state
         last_error = ""
         for plan in _plans(survey, halves, losses):
             if plan.way not in SAFE and not unsafe:
@@ -153,6 +154,16 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
 
 
 # --- reading what is left --------------------------------------------------------------------------------------------
+
+
+def _unclear_commit(path: Path) -> list[str]:
+    """Why the meta pages of an environment do not say which commit is the last one. Empty if they do."""
+    try:
+        read_file_sizes(path)
+        check_meta_pages(path)
+    except DamagedFile as error:
+        return [f"{path.name}/: {error}"]
+    return []
 
 
 def _stamp_of(copy: Path, path: Path) -> Stamp | None:

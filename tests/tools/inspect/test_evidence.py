@@ -10,6 +10,7 @@ import sys
 import threading
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,10 +18,12 @@ from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_entries
 from shardkv.store import directory as files
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.cluster.replacement import replace_peer
 from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.reader import Unreadable, ask
 from shardkv.tools.inspect.stopped import Started
+from shardkv.tools.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.small_peer import LAST, entry, make_peer
@@ -79,6 +82,15 @@ def test_no_verb_changes_or_makes_a_file(real, tmp_path):
         assert everything(real.parent) == before, verb
 
 
+def test_the_verdict_on_a_cluster_changes_or_makes_no_file(cluster_directory, tmp_path):
+    folder = shutil.copytree(cluster_directory, tmp_path / "data", ignore=shutil.ignore_patterns("ballast", "*.lock"))
+    before = everything(folder)
+    for words in ([folder], ["history", folder, "big"], ["diff", folder / "server-1-0", folder / "server-1-1"]):
+        code, out, errors = run(*words)
+        assert code == 0, out + errors
+        assert everything(folder) == before, words
+
+
 def as_ordinary_user(*words):
     """Root may do everything, unless it gives up its capabilities."""
     less = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
@@ -118,6 +130,49 @@ def test_a_peer_starts_while_somebody_asks_whether_it_runs(peer):
         with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)), pytest.raises(CannotOpen, match="in use"):
             files.take_ownership(peer / "log")
         answered.join()
+
+
+def test_a_peer_that_has_waited_does_not_keep_the_lock_of_a_directory_that_was_replaced(peer, tmp_path, monkeypatch):
+    with (peer / "log/owner.lock").open() as migrating:
+
+        def replace_it(seconds):
+            shutil.copytree(peer.rename(tmp_path / "old"), peer)
+            fcntl.flock(migrating, fcntl.LOCK_UN)
+
+        fcntl.flock(migrating, fcntl.LOCK_SH)
+        monkeypatch.setattr(files, "time", SimpleNamespace(sleep=replace_it))
+        with pytest.raises(CannotOpen, match="was replaced"):
+            LmdbEngine.open(peer / "log", LOG_TABLES, None)
+    assert not files.has_owner(tmp_path / "old/log")
+
+
+def test_a_reader_keeps_off_the_lock_that_a_starting_peer_takes_next(peer, monkeypatch):
+    """A peer of 0.2.0 does not wait for a lock, and `follow` opens the peer as soon as it has that of log/."""
+    locked, flock = set(), fcntl.flock
+    owner = files.take_ownership(peer / "log")
+    monkeypatch.setattr(fcntl, "flock", lambda file, how: (locked.add(os.fstat(file).st_ino), flock(file, how)))
+    try:
+        with open_peer(peer) as opened:
+            assert opened.running
+    finally:
+        files.end_ownership(owner)
+    assert locked == {(peer / "log/owner.lock").stat().st_ino}
+
+
+async def test_a_peer_is_not_replaced_by_a_user_who_cannot_see_whether_it_runs(tmp_path, monkeypatch):
+    cluster = ProcessCluster(tmp_path, groups=1, replicas=1)
+    cluster._local.prepare(cluster.layout)
+    log, real_open = tmp_path / "server-0-0/log", os.open
+
+    def guarded(file, *rest, **more):
+        if Path(file).parent == log:
+            raise PermissionError(13, "Permission denied", str(file))
+        return real_open(file, *rest, **more)
+
+    monkeypatch.setattr(os, "open", guarded)
+    assert not files.has_owner(log)
+    with pytest.raises(PermissionError):
+        await replace_peer(cluster._local, "server-0-0", limit_s=0.1)
 
 
 def test_a_commit_changes_the_mark_also_if_the_times_of_the_files_do_not_show_it(peer):

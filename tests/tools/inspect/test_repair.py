@@ -4,6 +4,7 @@ given what it lost before it votes."""
 from __future__ import annotations
 
 import json
+import os
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -18,6 +19,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
     HARD_COPY,
     LOG_TABLES,
+    append_entries,
     read_boot,
     read_clock,
     read_journal,
@@ -28,11 +30,13 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import HardState, InitialState, LogId, Mode
 from shardkv.store.engine import CannotOpen
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.directory import structure_findings
 from shardkv.tools.inspect.repair import repair_peer
+from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.verdict import findings
 from tests.tools.inspect.helpers import contents
 from tests.tools.inspect.made import Made, commands, noop
-from tests.tools.inspect.small_peer import MEMBERS, STATE_TABLES, damage_record, entry, make_peer
+from tests.tools.inspect.small_peer import LAST, MEMBERS, STATE_TABLES, damage_record, entry, make_peer
 
 
 @pytest.fixture
@@ -212,3 +216,44 @@ def test_a_repaired_peer_neither_votes_nor_campaigns_until_it_has_everything_aga
     now += 60.0
     core.on_time(now)
     assert [m for m in sent_by(core, now) if isinstance(m, RequestVote)]
+
+
+def test_the_name_of_a_folder_does_not_decide_whether_the_vote_is_known(tmp_path: Path) -> None:
+    ways = []
+    for folder in ("plain", "no meta page"):
+        peer = make_peer(tmp_path / folder / "peer")
+        with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log:
+            for _ in range(6):  # free pages in front, for the small ones of the last commit
+                with log.write() as txn:
+                    txn.put("meta", b"boot", txn.get("meta", b"boot"))
+                    append_entries(txn, [entry(LAST)], append=False)
+            with log.write() as txn:
+                append_entries(txn, [entry(LAST + 1)._replace(data=b"long" * 25_000)])
+        file = peer / "log/data.mdb"
+        os.truncate(file, file.read_bytes().rindex(b"long") - 20_000)
+        ways.append(repair_peer(peer, peer.with_name("new"), unsafe=True)["way"])
+    assert ways == ["cut", "cut"]
+
+
+@pytest.mark.parametrize("at", [16, 42, 151], ids=["magic", "page size", "transaction"])
+def test_a_log_whose_last_commit_is_unknown_is_refused(peer: Path, tmp_path: Path, at: int) -> None:
+    data = bytearray((peer / "log/data.mdb").read_bytes())
+    data[at] ^= 1
+    (peer / "log/data.mdb").write_bytes(data)
+    with pytest.raises(CannotOpen, match="term and vote are unknown"):
+        repair_peer(peer, tmp_path / "new", unsafe=True)
+    assert not (tmp_path / "new").exists()
+
+
+def test_a_start_between_the_check_of_the_pages_and_the_copy_is_noticed(
+    peer: Path, tmp_path: Path, monkeypatch
+) -> None:
+    def while_it_runs(path: Path) -> list[str]:
+        with closing(LmdbEngine.open(path, ("meta",), None)):
+            return structure_findings(path)  # which checks nothing now
+
+    os.utime(peer / "log/owner.lock", ns=(0, 0))
+    monkeypatch.setattr("shardkv.tools.inspect.repair.structure_findings", while_it_runs)
+    with pytest.raises(Started):
+        repair_peer(peer, tmp_path / "new", unsafe=False)
+    assert not (tmp_path / "new").exists()
