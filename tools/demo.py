@@ -199,7 +199,9 @@ def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], proble
     for time_ms, line in told:
         found.append(Event(time_ms, "clients", 0, "client", 0, line))
         if killed := re.match(r"kill -9 ([\w-]+)", line):  # the disks show only the last sign of life
-            place_crash(found, killed[1], time_ms, "is killed by the test (kill -9)")
+            text = "is killed by the test (kill -9)"
+            if not place_crash(found, killed[1], time_ms, text):  # a kvsrv keeps no journal
+                found.append(Event(time_ms, killed[1], 0, "crash", 0, text))
     page = verdict_page(verdict, traces, sorted(found, key=lambda event: event.time_ms))
     word = "FAILED" if problems else "Passed"
     page = replace(
