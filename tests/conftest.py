@@ -35,6 +35,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests with real processes share one worker, so that one cluster at a time asks for the processor. Nobody can replace
     the methods of compiled classes."""
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("mostly_slow"):
+            test = item.nodeid.partition("[")[0]
+            if test in seen:
+                item.add_marker(pytest.mark.slow)
+            seen.add(test)
     if libraries():
         for item in items:
             if item.get_closest_marker("pure"):

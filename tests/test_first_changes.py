@@ -106,12 +106,14 @@ def follow(page: str, folder: Path, program: str) -> subprocess.CompletedProcess
     return subprocess.run([sys.executable, "-c", program], cwd=folder, env=variables, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_the_first_changes_work_and_break_nothing(tmp_path: Path) -> None:
     done = follow(PAGE, tmp_path, NOTHING_LOST + USE)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("right", "wrong", "said"),
     [("TOUCH = 15", "TOUCH = 3", "two commands have one tag"), (" | Transact", "", "KeyCommand has lost a command")],

@@ -127,6 +127,7 @@ def works(machine: Machine, checkout: Path) -> bool:
     return machine.run(checkout / ".venv/bin/python", "-c", program, cwd=checkout) == (0, [f"{checkout}/src/tiny.py"])
 
 
+@pytest.mark.slow
 def test_a_fresh_checkout_is_set_up_once(machine: Machine, tiny: Path) -> None:
     """Also if two ask for it at the same time."""
     both = [machine.start("make", "setup", cwd=tiny) for _ in range(2)]
@@ -159,6 +160,7 @@ def test_what_has_changed_is_made_again(machine: Machine, tiny: Path) -> None:
     assert works(machine, moved)
 
 
+@pytest.mark.slow
 def test_an_environment_that_make_did_not_make_is_left_alone(machine: Machine, tiny: Path) -> None:
     (tiny / ".venv").mkdir()
     code, lines = machine.set_up(tiny)
@@ -166,6 +168,7 @@ def test_an_environment_that_make_did_not_make_is_left_alone(machine: Machine, t
     assert not any((tiny / ".venv").iterdir())
 
 
+@pytest.mark.slow
 def test_a_dependency_without_a_wheel_is_one_clear_line(machine: Machine, tiny: Path) -> None:
     """Also: pip's own settings count, or the index would not be this folder."""
     index = tiny.parent / "index"

@@ -129,6 +129,7 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypatch: pytest.MonkeyPatch) -> None:
     """The source refuses the next freeze, and does not answer the cleanup in time. The controller must not give up."""
 
@@ -184,6 +185,7 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
     with_two_groups(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
     frozen: bool, monkeypatch: pytest.MonkeyPatch
@@ -255,6 +257,7 @@ def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkey
     with_two_groups(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> None:
     """Both groups live; another controller cancels, and both carry the change out."""

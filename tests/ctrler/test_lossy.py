@@ -39,6 +39,7 @@ def spoil(world: SimWorld) -> None:
                 world.net.links[source, target] = LOSSY
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("controllers", [3, 5, 7])
 def test_scenario_5d_with_a_controller_down_takes_seconds(controllers: int) -> None:
     async def body(world: SimWorld) -> float:
@@ -61,6 +62,7 @@ def test_scenario_5d_with_a_controller_down_takes_seconds(controllers: int) -> N
     assert took[2] < 2.2 and took[4] < 3.5, f"{took}; 1.7 s are usual, and were 18 to 38"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("controllers", [3, 5, 7])
 def test_queries_are_answered_while_shards_move(controllers: int) -> None:
     async def body(world: SimWorld) -> tuple[list[float], float]:

@@ -77,6 +77,7 @@ def test_a_copy_goes_on_beside_a_peer_of_the_source_that_never_heard_of_the_free
     simulate(body, limit_s=60.0)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_while_the_target_is_dead_it_is_the_target_that_is_waited_for(seed: int) -> None:
     """Though the next page is read meanwhile, at a source that is well."""

@@ -39,6 +39,7 @@ def test_values_of_wrong_types_are_refused() -> None:
     assert len([*odd_values.decoded(), *odd_values.served()]) > 2000
 
 
+@pytest.mark.slow
 def test_a_start_repairs_or_refuses_records_with_values_of_wrong_types() -> None:
     """With and without the last entry, because then the log must be repaired in any case."""
     for missing in ({}, {max(key for key in RECORDS if key[1] == "entries"): None}):

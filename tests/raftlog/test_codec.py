@@ -126,6 +126,7 @@ def test_a_hard_state_comes_back_equal(hard: HardState) -> None:
     assert unpack_hard_state(loads(dumps(pack_hard_state(hard)))) == hard
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_any_plain_value_comes_back_equal_and_equal_values_give_equal_bytes(value: Any) -> None:
     data = dumps(value)
@@ -161,6 +162,7 @@ def test_well_formed_values_of_the_wrong_shape_raise_codec_error_and_nothing_els
         fails_with_codec_error_only(decode, value)
 
 
+@pytest.mark.slow
 @given(MESSAGES, st.data())
 @settings(max_examples=500)
 def test_a_message_with_a_wrong_part_raises_codec_error_and_nothing_else(message: Message, data: st.DataObject) -> None:

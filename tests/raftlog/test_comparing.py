@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from shardkv.client.api import make_group_client
@@ -73,6 +74,7 @@ def test_a_stranger_counts_for_nothing() -> None:
     assert compared({0: b"a", 7: b"b", 8: b"b"}).agreed == ZERO
 
 
+@pytest.mark.slow
 def test_the_odd_one_of_a_running_group_gives_its_state_up_and_gets_a_new_one() -> None:
     """A record of its state is wrong and passes its check, as after a fault of the memory: only the others can tell."""
 

@@ -532,6 +532,7 @@ def test_nobody_hands_over_where_that_brings_no_space() -> None:
     simulate(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("commit_s", [0.2, 0.3, 0.4, 0.8, 1.5])
 def test_a_group_elects_a_leader_and_keeps_it_though_a_commit_takes_longer_than_an_election(commit_s: float) -> None:
     async def body(world: SimWorld) -> None:
@@ -561,6 +562,7 @@ print(simulate(body, seed=9))
 """
 
 
+@pytest.mark.slow
 def test_equal_seeds_give_equal_traces_in_processes_with_different_hash_seeds() -> None:
     traces = set()
     for hash_seed in ("1", "2"):

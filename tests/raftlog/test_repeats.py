@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
 from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, Repeats
 from shardkv.raftlog.state import RaftConfig
@@ -10,6 +12,7 @@ from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 
 
+@pytest.mark.slow
 def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
     """If each repeat were another entry, the queue would never become shorter, and every reply would come too late."""
 

@@ -362,6 +362,7 @@ def test_a_chunk_is_read_without_those_before_it() -> None:
         assert (found[0], last) == (b"090", False) and looked == len(found) + 1
 
 
+@pytest.mark.slow
 def test_a_transfer_that_begins_anew_reads_a_newer_snapshot() -> None:
     """The receiver cannot install what it has, and asks for the first chunk again. If it got the same snapshot each
     time, the leader would have to keep that one, and all that follows it in the log."""
@@ -385,6 +386,7 @@ def test_a_transfer_that_begins_anew_reads_a_newer_snapshot() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.slow
 def test_what_a_compaction_leaves_on_the_disk_goes_though_a_peer_stays_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     """One transaction removes a bounded number of entries, so further ones must remove the rest."""
     monkeypatch.setattr(storage, "COMPACTION_ROWS", 5)

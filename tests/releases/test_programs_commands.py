@@ -63,6 +63,7 @@ def test_diff_and_timeline_have_their_old_keys(story: Path) -> None:
     assert crashes and all(row["since_ms"] == row["time_ms"] for row in crashes)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_cluster_with_the_old_option_failpoints_and_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))

@@ -81,6 +81,7 @@ def run_and_use(folder, wanted):
     call("inspect", "verify", folder)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_cluster_that_was_killed_goes_on(top, monkeypatch):
     wanted = expected(top, "cluster")
@@ -88,6 +89,7 @@ def test_a_cluster_that_was_killed_goes_on(top, monkeypatch):
     run_and_use(upgraded(top, "cluster", monkeypatch), wanted)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_exports_become_a_cluster(top, monkeypatch):
     for file in sorted((top / "exports").iterdir()):

@@ -65,6 +65,7 @@ def test_lab_5(name: str, scenario: Scenario, kind: StoreKind) -> None:
     assert ops == OPS.get(name, ops)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [KVRAFT_3, KVRAFT_7], ids=str)
 @pytest.mark.parametrize("name", LAB_5D)
 def test_5d(name: str, kind: StoreKind) -> None:
@@ -76,6 +77,7 @@ def test_5d_with_a_kvsrv_waits_for_it() -> None:
     assert play(LAB_5D["TestRaftPeerDown5D"], KVSRV)[0] == 120
 
 
+@pytest.mark.slow
 def test_equal_seeds_give_equal_traces_and_others_do_not() -> None:
     scenario = LAB_5D["TestRaftPeerDown5D"]
     first, again, other = (play(scenario, KVRAFT_3, seed) for seed in (1, 1, 2))

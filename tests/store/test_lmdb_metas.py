@@ -24,6 +24,7 @@ def numbers(path: Path) -> list[int]:
     return [struct.unpack_from("=Q", head, at + 144)[0] for at in (0, PAGE)]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_commit_leaves_metas_that_follow(tmp_path: Path, seed: int) -> None:
     rng = Random(seed)

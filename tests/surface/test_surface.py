@@ -29,7 +29,7 @@ def check(*words: str) -> subprocess.CompletedProcess[str]:
     [
         pytest.param("python", marks=pytest.mark.pure),  # compiled functions do not tell their arguments
         "commands",
-        pytest.param("runs", marks=pytest.mark.process),
+        pytest.param("runs", marks=[pytest.mark.process, pytest.mark.slow]),
         pytest.param("slow", marks=[pytest.mark.process, pytest.mark.system, pytest.mark.long]),
     ],
 )

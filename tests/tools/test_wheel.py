@@ -114,6 +114,7 @@ def test_the_wheel_has_all_files_of_the_package_and_no_tests(installed: Install)
     assert {path for path in found if "__pycache__" not in path} == ours
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("command", [["pytest"], ["python", "-m", "pytest"]], ids=" ".join)
 def test_a_project_may_have_modules_of_the_same_names(installed: Install, tmp_path: Path, command: list[str]) -> None:
     lay_out(tmp_path, NEIGHBOUR)
@@ -130,6 +131,7 @@ def test_a_program_may_import_shardkv_and_then_start_pytest(installed: Install, 
     assert done.returncode == 0 and "1 passed in" in done.stdout, done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_the_demo_passes_outside_the_checkout(installed: Install, tmp_path: Path) -> None:
     done = installed.run("shardkv", "demo", "--peers", "3", cwd=tmp_path)
@@ -142,6 +144,7 @@ def build(source: Path, what: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-c", code], cwd=source, capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_path: Path) -> None:
     copy_without_links(tmp_path / "zip")
     assert build(tmp_path / "zip", "sdist").returncode == 0

@@ -156,6 +156,7 @@ def test_without_a_deadline_a_call_waits_for_ever() -> None:
 # --- many keys -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_many_keys_give_a_result_or_an_error_per_key() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         values: dict[str | bytes, bytes] = {f"k{i}": b"%d" % i for i in range(200)}
@@ -219,6 +220,7 @@ def test_a_scan_that_makes_no_sense_is_refused_at_the_call(bounds: dict[str, Any
     play(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("limit", [None, 15])
 def test_a_scan_that_failed_is_gone_on_with_where_it_stood(limit: int | None) -> None:
     """A page's error costs neither the last row of the page before it, nor the rest of its shard."""
@@ -278,6 +280,7 @@ def test_the_first_step_of_a_scan_has_a_deadline_too() -> None:
     play(body)
 
 
+@pytest.mark.slow
 def test_a_silent_group_does_not_hold_up_large_values_for_others() -> None:
     """If both groups shared the room of 4 MiB, a healthy one's values would wait for one deadline after the other."""
 

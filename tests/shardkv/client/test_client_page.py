@@ -98,6 +98,7 @@ def test_the_script(cluster: Cluster) -> None:
     assert [run("count_runs.py", cluster.address) for _ in range(2)] == ["run 1\n", "run 2\n"]
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_the_pytest_trio_test(tmp_path: Path) -> None:
     assert "1 passed" in run("-m", "pytest", "-p", "no:cacheprovider", "--basetemp", tmp_path / "data", "test_stock.py")

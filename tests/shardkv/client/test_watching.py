@@ -63,6 +63,7 @@ async def follow(kv: Client, known: dict[bytes, bytes]) -> None:
             known[change.key] = change.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_newest_state_is_missed_while_leaders_die_and_shards_move(
     seed: int, monkeypatch: pytest.MonkeyPatch

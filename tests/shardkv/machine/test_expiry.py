@@ -61,6 +61,7 @@ def test_a_new_leader_lets_keys_expire_and_an_expired_one_never_returns() -> Non
     simulate(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("wrong_s", [YEAR_S, -YEAR_S])
 @pytest.mark.parametrize("wrong", [0, 1, 2])
 def test_one_wrong_clock_expires_nothing_and_stops_nothing(wrong: int, wrong_s: float) -> None:

@@ -87,6 +87,7 @@ COMMANDS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=200)
 @given(st.lists(st.tuples(COMMANDS, st.integers(0, 20)), max_size=30))
 @example([(Put(b"a", b""), 0), (Transact((), (ExpireStep(b"a", 1), AddStep(b"a", 1))), 0)])  # the time had moved

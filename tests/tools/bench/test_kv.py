@@ -42,6 +42,7 @@ def check(report: Report) -> None:
     json.dumps(report.as_json(), allow_nan=False)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
     points = (

@@ -63,6 +63,7 @@ async def test_a_group_is_killed_and_its_first_get_timed(tmp_path: Path) -> None
     assert [kill["way"], stop["way"]] == ["kill", "stop"] and kill["pauses_ms"][0] > 0 < stop["pauses_ms"][0]
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_controllers_are_compared_and_a_case_that_is_none_is_told(tmp_path: Path) -> None:
     some = (Case("kvsrv", 1, "follower", "reliable"), Case("kvraft", 3, "leader", "reliable"))

@@ -41,6 +41,7 @@ async def test_every_part_of_scale_is_measured(tmp_path: Path) -> None:
     json.dumps(report.as_json(), allow_nan=False)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_an_idle_group_is_measured(tmp_path: Path) -> None:
     plan = Plan(idle_groups=(1,), idle_s=2.0, idle_rounds=1, settle_s=0.2, parts=("idle",))

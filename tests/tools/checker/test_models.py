@@ -154,6 +154,7 @@ def busy(rng: random.Random, kind: str, keys: int, clients: int, count: int) -> 
     return [replace(op, key=b"k%d" % key) for key, ops in enumerate(parts) for op in ops]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", ["register", "queue"])
 def test_ten_thousand_operations_take_few_steps(kind: str) -> None:
     ops = busy(random.Random(1), kind, 10, 20, 10_000)
@@ -198,6 +199,7 @@ def with_a_wrong_answer(rng: random.Random, kind: str) -> list[Op]:
     return [*ops[:at], op, *ops[at + 1 :]]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", OBJECTS)
 def test_one_wrong_answer_in_a_long_history_is_found_and_shown_alone(kind: str) -> None:
     found: list[int] = []

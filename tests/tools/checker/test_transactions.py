@@ -174,6 +174,7 @@ def test_what_is_called_wrong_has_no_order() -> None:
     assert 125 < sum(verdicts) < 245
 
 
+@pytest.mark.slow
 def test_ten_thousand_transactions_take_few_steps() -> None:
     ops = made(random.Random(1), 10_000, keys=10, clients=20)
     with at_most_calls(5_000_000):

@@ -59,6 +59,7 @@ async def granted(cluster: LocalCluster, *roles: Role) -> dict[Role, Token]:
     return tokens
 
 
+@pytest.mark.slow
 async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) -> None:
     freeze = encode_command(Freeze(0, (1 << 23) - 1, 77, ("127.0.0.1:1",)))
     attacks: dict[str, tuple[int, Method, list[object], Role]] = {
@@ -98,6 +99,7 @@ async def test_no_method_shows_the_records_of_the_controllers(tmp_path: Path, st
             assert allowed == (for_all | for_admins if role is Role.ADMIN else for_all), role
 
 
+@pytest.mark.slow
 async def test_a_token_lasts_until_it_is_withdrawn_also_without_the_controllers(tmp_path: Path) -> None:
     async with running(tmp_path, SMALL) as cluster:
         token = Token.parse((await token_command(cluster, "add", "shop")).stdout)

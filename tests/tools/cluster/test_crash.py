@@ -97,6 +97,7 @@ def configurations_on_disk(folder: Path) -> tuple[int, int]:
     return min(following for _, following, _ in electable), min(current for _, _, current in electable)
 
 
+@pytest.mark.slow
 async def test_all_controllers_killed_in_the_middle_of_moves(tmp_path: Path) -> None:
     rng = Random(7)
     hits = 0
@@ -142,6 +143,7 @@ async def until_settled(ctl: ControllerClient, at_least: int) -> None:
             await trio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_every_process_killed_at_random_moments(tmp_path: Path, crash_moments: int) -> None:
     """The first `up` included: every acknowledged put is there afterwards, with its version."""
     rng = Random(11)

@@ -147,6 +147,7 @@ async def bench(folder: Path, layout: Layout, monkeypatch: pytest.MonkeyPatch) -
         assert findings([folder / name for name in cluster.manifest.names()]) == {}
 
 
+@pytest.mark.slow
 async def test_killed_at_some_places(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     layout = Layout(ctrl_peers=3, groups=2, replicas=2, join=False)
     async with bench(tmp_path / "c", layout, monkeypatch) as it:
@@ -382,6 +383,7 @@ async def fall_behind(it: Bench, name: str) -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_kvsrv_killed_at_every_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     layout = Layout(ctrl_peers=1, groups=2, replicas=1, store="kvsrv", join=False)
     async with bench(tmp_path / "c", layout, monkeypatch) as it:

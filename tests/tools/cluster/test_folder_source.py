@@ -86,6 +86,7 @@ def copied(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Copied]:
         trio.run(cluster.kill_all)
 
 
+@pytest.mark.slow
 def test_a_cluster_has_the_keys_of_a_folder(copied: Copied) -> None:
     with shardkv.connect_sync(copied.folder) as kv:
         assert list(kv.scan()) == copied.rows
@@ -94,6 +95,7 @@ def test_a_cluster_has_the_keys_of_a_folder(copied: Copied) -> None:
         assert kv.put("deleted", b"2") > 2000, "an old version never fits a new key"
 
 
+@pytest.mark.slow
 def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: Path) -> None:
     notes, cluster = tmp_path / "notes", LocalCluster(tmp_path / "c")
     with shardkv.open_sync(notes) as kv:
@@ -155,6 +157,7 @@ def outcome(process: subprocess.Popen[str]) -> tuple[int, str]:
     return process.returncode, said
 
 
+@pytest.mark.slow
 def test_a_command_runs_alone_and_gets_a_greater_token_each_time(copied: Copied) -> None:
     first = locked(copied, "echo $SHARDKV_LOCK_TOKEN; exec sleep 60")
     assert first.stdout is not None

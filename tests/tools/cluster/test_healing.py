@@ -62,6 +62,7 @@ def some_row(directory: Path) -> tuple[str, bytes]:
     raise AssertionError("no row")
 
 
+@pytest.mark.slow
 async def test_a_peer_repairs_its_log_gets_a_new_state_and_is_replaced(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     try:

@@ -66,6 +66,7 @@ def test_a_cluster_with_tls_makes_tokens_for_tls_and_takes_nothing_less(tmp_path
         assert tls_version(port, ssl.TLSVersion.TLSv1_3) == "TLSv1.3"
 
 
+@pytest.mark.slow
 def test_status_warns_before_a_certificate_expires_and_callers_check_the_authority(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

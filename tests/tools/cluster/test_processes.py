@@ -43,6 +43,7 @@ pytestmark = pytest.mark.process
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=1)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("peers", "store", "down"),
     [(3, "kvraft", "follower"), (5, "kvraft", "leader"), (1, "kvsrv", "follower")],
@@ -72,6 +73,7 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     assert sum(lane.startswith("server-") for lane in page.lanes) == 6 + peers + logs
 
 
+@pytest.mark.slow
 async def test_a_peer_that_dies_of_itself_fails_the_demo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other two of its group go on, so the scenario itself sees nothing."""
 
@@ -100,6 +102,7 @@ async def test_shutdown_5a(tmp_path: Path) -> None:
         await check(kv, values)
 
 
+@pytest.mark.slow
 async def test_join_leave_5b(tmp_path: Path) -> None:
     """A join waits for its dead source, a leave for its dead destination; both end within 2 s of its return."""
     layout = Layout(ctrl_peers=3, groups=2, replicas=1, join=False)
@@ -172,6 +175,7 @@ def make_newer(path: Path) -> None:
         engine.close()
 
 
+@pytest.mark.slow
 async def test_wrong_directories_are_refused_in_one_line(tmp_path: Path) -> None:
     cluster = await made(tmp_path / "a")
     stranger = await made(tmp_path / "b")
@@ -228,6 +232,7 @@ async def test_an_interrupted_up_leaves_no_peer(tmp_path: Path) -> None:
     assert cluster.running() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
 async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path, number: int) -> None:
     command = [sys.executable, "-m", "shardkv.tools.cli.main", "demo", "--peers", "3"]
@@ -261,6 +266,7 @@ async def test_a_cancel_that_comes_too_late_says_so(tmp_path: Path) -> None:
     assert done.output == "too late: change 1 was carried out\n"
 
 
+@pytest.mark.slow
 async def test_a_command_finds_the_cluster_by_the_address_of_any_peer(tmp_path: Path) -> None:
     """And `status` says with its exit code whether every group can serve."""
 
@@ -347,6 +353,7 @@ async def test_too_large_a_value_is_refused_at_every_edge(tmp_path: Path) -> Non
         assert len((await kv._router.config()).shards) == NSHARDS
 
 
+@pytest.mark.slow
 def test_a_python_that_was_built_for_old_systems_simulates_and_ends_its_peers() -> None:
     """conda's Python lacks functions of newer kernels."""
     program = """

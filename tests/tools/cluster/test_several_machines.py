@@ -127,6 +127,7 @@ async def machines(folder: Path) -> AsyncIterator[Machines]:
         made.kill(list(made.processes))
 
 
+@pytest.mark.slow
 async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -190,6 +190,7 @@ def target(shared: Target) -> Iterator[Target]:
 # --- bytes and load --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_garbage_closes_its_connection(target: Target) -> None:
     for data, reason in ((b"GET / HTTP/1.0\r\n\r\n", "a frame of 1195725856 bytes"), (frame(b""), "no handshake: ")):
         assert target.connect().ask(data) == b""

@@ -50,6 +50,7 @@ def plain(text: str, places: dict[str, str]) -> str:
     return re.sub(r'"(log|state)_(readers|txnid)": \d+', "", text)
 
 
+@pytest.mark.slow
 async def test_every_view_of_a_directory_is_given_by_its_running_peer(tmp_path: Path) -> None:
     async with at_rest(tmp_path / "c") as cluster:
         places = {

@@ -154,6 +154,7 @@ def test_what_is_on_the_disk_cannot_be_markup(tmp_path: Path) -> None:
     assert "<script>alert" not in text and "&lt;script&gt;alert(1)" in text
 
 
+@pytest.mark.slow
 def test_the_page_of_a_large_log_is_small() -> None:
     head = {"name": "server-1-0", "cluster": "00" * 16, "gid": 1, "peer": 0, "running": False, "store": "kvraft"}
     head |= {"base": [0, 0], "last": [99, 1_000_000], "applied": [99, 1_000_000], "commit": 1_000_000, "directory": "d"}

@@ -73,6 +73,7 @@ def test_a_good_machine_passes() -> None:
     check_machine(Names, COMMANDS)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("machine", "why"),
     [

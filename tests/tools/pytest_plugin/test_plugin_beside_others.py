@@ -94,6 +94,7 @@ def test_ours(shardkv_seed):
 GIVEN = " ".join(f"{name}=word" for name in OPTIONS)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("file", "plugins", "line"),
     [

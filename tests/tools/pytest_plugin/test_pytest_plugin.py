@@ -109,6 +109,7 @@ example = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.process
 @example
 def test_the_example_projects_pass_their_tests(installed: Install, tmp_path: Path, name: str) -> None:
@@ -118,6 +119,7 @@ def test_the_example_projects_pass_their_tests(installed: Install, tmp_path: Pat
     nobody_runs(project)
 
 
+@pytest.mark.slow
 @example
 def test_the_example_projects_pass_type_checks(installed: Install, tmp_path: Path, name: str) -> None:
     checked = installed.mypy(".", cwd=Path(shutil.copytree(EXAMPLES / name, tmp_path / name)))
@@ -148,6 +150,7 @@ async def test_async(shardkv_sim):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_what_a_failure_leaves(installed: Install, tmp_path: Path) -> None:
     (tmp_path / "test_failing.py").write_text(FAILING)
@@ -180,6 +183,7 @@ def test_here():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_simulated_tests_run_on_an_executor(installed: Install, tmp_path: Path) -> None:
     (tmp_path / "test_seeds.py").write_text(ELSEWHERE)

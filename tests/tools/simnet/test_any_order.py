@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,6 +12,7 @@ from shardkv.tools.simnet import World
 STEPS = ["ask", "ask", "cut", "heal", "kill", "crash", "start", "restart", "pause", "resume", "wait", "rest"]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from(STEPS)), st.integers(0, 1000))
 def test_a_host_comes_back_from_everything(steps: list[str], seed: int) -> None:

@@ -87,6 +87,7 @@ def suite(folder: Path, text: str, *options: str, others: bool = False) -> str:
     return run_pytest(folder, "-W", "error", *options, others=others).stdout
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("head", "tail", "options"),
     [
@@ -129,6 +130,7 @@ async def test_the_order_of_a_dictionary(world):
 """
 
 
+@pytest.mark.slow
 def test_what_no_seed_controls_is_named(tmp_path: Path) -> None:
     said = suite(tmp_path, NOT_DETERMINISTIC, "--sim-twice")
     assert "1 failed, 1 passed" in said, said
@@ -152,6 +154,7 @@ async def test_nobody_is_killed(world, servers, least):
 """
 
 
+@pytest.mark.slow
 def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> None:
     said = suite(tmp_path, SHRINKABLE, "--sim-seed", "2", "--shrink", "--sim-events", "run.html")
     assert re.search(r"the smallest world that fails has 1 of \d\d random faults, without the hosts a, c", said), said

@@ -106,6 +106,7 @@ def peers(world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list
     return start_peers(world, 1, 3, disks, certificate)
 
 
+@pytest.mark.slow
 async def test_a_cluster_survives_crashes_and_cuts(world: World, peers: list[Host]) -> None:
     async with TcpRpcClient(CLUSTER, token=operators_token()) as rpc:
         await ControllerClient(rpc, CONTROLLERS).init({1: [f"{host.name}:{PORT}" for host in peers]})

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from shardkv.tools.simnet.faults import FAULTS
 from tests.tools.simnet.test_fixture import run_pytest
 
@@ -12,6 +14,7 @@ PAGE = (Path(__file__).parents[3] / "docs/simulated-network.md").read_text(encod
 STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_the_page_is_true(tmp_path: Path) -> None:
     commands, said = 0, ""
     for file, program, kind, block in STEP.findall(PAGE):

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import httpx
+import pytest
 import trio
 import trustme
 
@@ -45,6 +46,7 @@ def play(seed: int, folder: Path) -> World:
     return world
 
 
+@pytest.mark.slow
 def test_encrypted_requests_play_the_same_each_time(tmp_path: Path) -> None:
     make_certificates(tmp_path)
     program = "import sys; from pathlib import Path; from tests.tools.simnet.test_tls import play\n"

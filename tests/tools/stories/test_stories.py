@@ -37,6 +37,7 @@ def everybody(folder: Path) -> list[Path]:
     return sorted(folder.iterdir())
 
 
+@pytest.mark.slow
 def test_a_lost_vote_makes_two_leaders_of_one_term_and_two_committed_entries_of_one_index(stories: Path) -> None:
     places = findings(everybody(stories / "lost-vote"))
     assert list(places) == ["group 1"] and "committed entry" in places["group 1"][0]

@@ -43,6 +43,7 @@ def test_it_needs_one_snapshot_and_then_the_log(small_disk: bool) -> None:
     assert marks["snapshot wanted"] == 1 and marks["entries read from the disk"] > 0, marks
 
 
+@pytest.mark.slow
 def test_without_the_log_on_the_disk_it_never_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
     def send_older(state: CoreState, peer: int, progress: Progress) -> None:
         progress.send_mode = SendMode.SNAPSHOT

@@ -33,6 +33,7 @@ QUICK = 17, 1015
 """Seeds that take a third of the usual time."""
 
 
+@pytest.mark.slow
 def test_a_seed_passes_and_plays_the_same_in_another_process_with_another_hash_seed() -> None:
     outcome = play(3)
     assert outcome.verdict == "passed", f"{outcome.text}\n{outcome.shape}"
@@ -40,6 +41,7 @@ def test_a_seed_passes_and_plays_the_same_in_another_process_with_another_hash_s
     assert outcome.trace == trace_elsewhere(3, hash_seed=123)
 
 
+@pytest.mark.slow
 def test_a_seed_passes_with_our_tcp_code() -> None:
     assert draw(229).tcp
     outcome = play(229)
@@ -71,6 +73,7 @@ def test_another_kind_of_fault_changes_nothing_in_worlds_that_do_not_have_it(mon
     assert 0 < sum(before[seed] == after[seed] for seed in range(50)) < 50
 
 
+@pytest.mark.slow
 def test_a_campaign_adds_up_and_compares() -> None:
     told: list[Outcome] = []
     report = campaign(iter(QUICK), jobs=2, compare_every=2, told=told.append)
@@ -79,6 +82,7 @@ def test_a_campaign_adds_up_and_compares() -> None:
     assert report.marks["client: put ok"] == sum(outcome.marks["client: put ok"] for outcome in told)
 
 
+@pytest.mark.slow
 def test_a_campaign_takes_any_executor_and_leaves_it_open() -> None:
     with ThreadPoolExecutor(1) as executor:  # a thread: as in a worker of Dask
         report = campaign(iter(QUICK[:1]), executor=executor, compare_every=0)
@@ -158,6 +162,7 @@ def test_the_verdict_on_what_a_run_ends_with(error: BaseException, verdict: str)
 # --- for people ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_picture_has_a_lane_per_peer_and_the_events_their_times() -> None:
     lines: list[str] = []
     runs: list[Run] = []
@@ -187,6 +192,7 @@ def test_whom_a_cut_peer_does_not_reach() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_the_command_says_its_sums_and_refuses_contradictions() -> None:
     runner = CliRunner()
     one = runner.invoke(cli, ["simulate", "--seed", str(QUICK[0]), "--json"])
@@ -209,11 +215,13 @@ def test_the_summary_of_a_campaign_counts_each_seed_once_and_claims_no_fault_tha
         summary(map(json.dumps, rows))
 
 
+@pytest.mark.slow
 def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() -> None:
     outcome = play(111573)
     assert outcome.verdict == "passed", outcome.text
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", [106626, 107408, 111978])
 def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
     """The seeds stand for three cases: the operator's cancel is refused at first; a peer with a small disk must apply
