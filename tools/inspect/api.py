@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import operator
 import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -46,7 +47,7 @@ class Operation:
     keys: tuple[bytes, ...]
     """The keys that it names, each once."""
     value: bytes | None
-    """The value of a put."""
+    """The value of a ``"put"``. A put with a ttl or a lock is a ``"transact"``, and has None here."""
     client: str | None
     """The client of its session, in hex. None if it has no session."""
     seq: int | None
@@ -85,11 +86,12 @@ class State:
     index: int | None
     """The last entry that is applied. None for a folder or a kvsrv, which have no log."""
     values: Mapping[bytes, tuple[bytes, int]]
-    """The value and the version of each key, in order of the keys. Also of shards that are frozen or still arriving."""
+    """The value and the version of each key, in order of the keys. Also of shards that are frozen or still arriving.
+    A key whose time is over stays until an entry has let it expire."""
     configuration: ShardConfig | None
     """Of a controller: the configuration in force. None before the first one, and for other peers."""
     next_configuration: ShardConfig | None
-    """Of a controller: the goal of a change that has not ended. None if there is none."""
+    """Of a controller: the goal of a change that has not ended, also if it is being cancelled. None if there is none."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +103,7 @@ class Peer:
     directory: Path
     """Where it is."""
     gid: int
-    """Its group. The controllers are group 0."""
+    """Its group. The controllers are group 0, and a folder has 0 too."""
     running: bool
     """Whether a process uses the directory."""
     term: int
@@ -112,6 +114,7 @@ class Peer:
     def entries(self, first: int = 0, last: int | None = None) -> Iterator[Entry]:
         """The entries from `first` to `last` that the log still has, in order. If some are damaged, it yields all others
         and then raises `DiskError`."""
+        first, last = operator.index(first), None if last is None else operator.index(last)
         with _disk_errors():
             peer = AtHand(self.directory)
             known = peer.options(None)
@@ -119,15 +122,16 @@ class Peer:
                 for line in block["text"].splitlines():
                     yield _entry(json.loads(line), peer)
 
-    def state(self, index: int | None = None, *, prefix: bytes = b"") -> State:
+    def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
         """The state after the entry at `index`, committed or not; by default after all that are certainly committed. Only
         keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is beyond
         the log, or compacted and in no kept export."""
-        if index is not None and index < 0:
+        prefix = prefix.encode() if isinstance(prefix, str) else prefix
+        if index is not None and (index := operator.index(index)) < 0:
             raise ValueError(f"an index is 0 or more, not {index}")
         with _disk_errors():
             head = heading_of(self.directory)
-            has_log, is_controller = head["store"] != "kvsrv", head["gid"] == 0 and head["cluster"].strip("0") != ""
+            has_log, is_controller = head["store"] != "kvsrv", _is_controller(head)
             options = AtHand(self.directory).options(None, through_log=has_log)
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
             if index is None:
@@ -140,6 +144,11 @@ class Peer:
             values = {bytes.fromhex(row["key"]): (bytes.fromhex(row["value"]), row["version"]) for row in rows}
             wanted = MappingProxyType({key: found for key, found in values.items() if key.startswith(prefix)})
             return State(at["at"] and at["at"][1], wanted, *_configurations(values if is_controller else {}))
+
+
+def _is_controller(head: Row) -> bool:
+    """A folder is in group 0 too, but in no cluster."""
+    return bool(head["gid"] == 0 and head["cluster"].strip("0"))
 
 
 def _entry(row: Row, peer: AtHand) -> Entry:
@@ -202,7 +211,7 @@ class Disks:
                 traces += [read_trace(peer.directory)] if peer.gid == 0 else []
             except Unreadable as error:
                 why = error.message
-        if not traces:
+        if not any(_is_controller(trace.head) for trace in traces):
             raise DiskError(why)
         return tuple(
             ShardConfig(one.num, tuple(one.shards), {int(gid): tuple(names) for gid, names in one.groups.items()})

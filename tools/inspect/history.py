@@ -12,7 +12,7 @@ from shardkv.config import shard_of
 from shardkv.ctrler.config_store import TOKENS, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
-from shardkv.protocol import Command, Expire, InstallChunk, KeyCommand, Put, Transact, decode_entries
+from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, Put, Transact, decode_entries
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import token_id
@@ -87,16 +87,17 @@ class _Subject:
             one = decoded_operation(operation)
             if one.command is None or shard_for(one.command, self.shards) not in (None, self.shard):
                 continue
+            before, rows = self._stored(player), []
             if self._touches(one.command):
                 outcome = played(player, operation, one.command)
                 if isinstance(one.command, KeyCommand) or outcome["effect"] != "none" or outcome["code"] != "OK":
-                    yield self._row(entry, number, one, outcome | {"version_after": self._version(player)})
-                continue
+                    rows.append(self._row(entry, number, one, outcome | {"version_after": self._version(player)}))
+            else:
+                player.do(operation)
             # Any operation on the shard moves its time on, so not only an EXPIRE lets the key expire.
-            before = self._version(player)
-            player.do(operation)
-            if before and self._version(player) == 0:
-                yield self._expiry(entry, number)
+            if before is not None and 0 < before.expires_ms <= player.machine.record(player.view, self.shard).time_ms:
+                rows.insert(len(rows) if isinstance(one.command, Install) else 0, self._expiry(entry, number))
+            yield from rows
         player.settle()
 
     def remembered(self, step: Step) -> Iterator[Row]:
@@ -123,11 +124,17 @@ class _Subject:
 
     def _version(self, player: Player) -> int | None:
         """The key's version: 0 if it is missing, None if the group does not hold the shard."""
+        if player.machine.record(player.view, self.shard).state not in HELD:
+            return None
+        row = self._stored(player)
+        return 0 if row is None else row.version
+
+    def _stored(self, player: Player) -> versioned.StoredRow | None:
+        """The key's row, if the group holds it and it has not expired."""
         record = player.machine.record(player.view, self.shard)
         if record.state not in HELD:
             return None
-        row = versioned.live_row(player.view, scope_of(self.shard, record), self.key, record.time_ms)
-        return 0 if row is None else row.version
+        return versioned.live_row(player.view, scope_of(self.shard, record), self.key, record.time_ms)
 
     def _expiry(self, entry: Entry, number: int) -> Row:
         outcome: Row = {

@@ -7,9 +7,9 @@ so clocks that differ do not mix them up.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from heapq import merge
 from operator import itemgetter
 from pathlib import Path
@@ -55,7 +55,7 @@ class KeyHistory:
 
 def key_history(path: Path, question: Question) -> KeyHistory:
     """The history in the directory of a cluster or of a peer, or at the address of a peer. If it has nothing on the key,
-    but on a binary one that is shown like it, then that one's. Raises `Failure`."""
+    but on a binary one that is shown like it, then that one's. If it has both, a limit says so. Raises `Failure`."""
     scope = scope_of([path])
 
     def answer(asked: Question) -> KeyHistory:
@@ -64,9 +64,12 @@ def key_history(path: Path, question: Question) -> KeyHistory:
         return _of_cluster(path, scope.places, [f"{lost.name} is missing or empty" for lost in scope.lost], asked)
 
     found = answer(question)
-    if not question.in_hex and key_meant(question.key) != question.key and not _has_the_key(found):
-        other = answer(Question(key_meant(question.key), False, question.export, question.shards))
-        return other if _has_the_key(other) else found
+    if not question.in_hex and key_meant(question.key) != question.key:
+        other = answer(replace(question, key=key_meant(question.key)))
+        if _has_the_key(other) and not _has_the_key(found):
+            return other
+        if _has_the_key(other):
+            found.limits.append("the history of the binary key that is shown like this text: give --hex for it")
     return found
 
 
@@ -84,6 +87,8 @@ def _of_peer(peer: AtHand, question: Question) -> KeyHistory:
         if (token := row.get("token")) and row["by"].endswith(f"id {token}") and token in peer.token_names:
             row["by"] = f"token {peer.token_names[token]}"
     now = None
+    if not question.in_hex and key_meant(question.key) != question.key:
+        options["exact"] = True
     with suppress(Unreadable):  # its reason is among the limits
         (now,) = ask("get", peer.place, through_log=True, **options | peer.options(question.shards, through_log=True))
     head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
@@ -122,9 +127,20 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     if 0 not in groups:
         controllers = [place for place, head in heads.items() if head["gid"] == 0]
         limits += _groups_lacking(controllers, groups, owner.head["shard"])
-    operations = [row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))]
+    operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
     return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged)
+
+
+def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
+    """A key that has expired may still be copied with its shard. Then the next group finds it expired too."""
+    expired = False
+    for row in operations:
+        if not (expired and row["command"] == "expire"):
+            yield row
+        if "num" not in row:
+            wrote = _certainty(row) < 2 or bool(row["outcome"]["version_after"])
+            expired = row["committed"] if row["command"] == "expire" else expired and not wrote
 
 
 def _latest(found: KeyHistory) -> Row:
@@ -165,7 +181,10 @@ def _of_group(places: Sequence[Path], question: Question, errors: list[Unreadabl
 
 
 def _identity(row: Row) -> tuple[int, ...]:
-    return row["index"], row["term"], row["operation"], row["time_ms"]
+    """Also its place. An expiry shares its number with the operation that has found it, and comes first, except at an
+    install."""
+    within = {"install": 0, "expire": 1}.get(row["command"], 2)
+    return row["index"], row["term"], row["operation"], row["time_ms"], within
 
 
 def _disputes(answers: Sequence[KeyHistory], operations: Sequence[Row]) -> Iterator[str]:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.protocol import Command, Expire, KeyCommand
+from shardkv.protocol import Command, Expire, KeyCommand, Transact
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Operation, SessionRefusal
@@ -29,7 +29,7 @@ from shardkv.tools.inspect.directory import OpenPeer, View, open_peer
 from shardkv.tools.inspect.readable import Gap, indexes, readable_entries
 from shardkv.tools.inspect.replay import Reach, check_reaches, imported, reach, reach_in, start
 from shardkv.tools.inspect.state import HELD, Player, joins, need_shards, overlaid, reply_row, session_of
-from shardkv.tools.inspect.wording import outcome_words
+from shardkv.tools.inspect.wording import has_written, outcome_words
 from shardkv.tools.inspect.words import Row, position
 
 
@@ -231,6 +231,10 @@ def played(player: Player, operation: Operation, command: Command | None) -> Row
     effect = _effect_of_session(player, operation)
     reply = reply_row(player.do(operation), 1 if command is None else ok_fields(command))
     changed = isinstance(command, Expire) or _record(player, command) != before
+    if changed and isinstance(command, KeyCommand):  # the change may only be that it has found a key expired
+        changed = reply["code"] == "OK" and (
+            not isinstance(command, Transact) or has_written(command, reply["fields"][0])
+        )
     outcome = {"effect": effect or ("applied" if changed else "none"), **reply, "told_by": "replay"}
     return outcome | {"text": outcome_words(command, outcome)}
 

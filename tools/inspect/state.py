@@ -218,10 +218,12 @@ def need_shards(peer: OpenPeer, shards: int | None, entry: Entry) -> None:
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
-def get(directory: Path, key: str, in_hex: bool, **options: Any) -> Row:
-    """A key (in hex): an object with the keys of `Moment.heading` and `key_row`. `options` are those of `moment`."""
+def get(directory: Path, key: str, in_hex: bool, exact: bool = False, **options: Any) -> Row:
+    """A key (in hex): an object with the keys of `Moment.heading` and `meant_row`, with `exact` of `key_row`. `options` are
+    those of `moment`."""
     with open_state(directory) as peer, moment(peer, **options) as now:
-        return {**now.heading(), **peer.warning(), **meant_row(now, bytes.fromhex(key), in_hex)}
+        row = (key_row if exact else meant_row)(now, bytes.fromhex(key), in_hex)
+        return {**now.heading(), **peer.warning(), **row}
 
 
 def scan(directory: Path, through_log: bool, shards: int | None, committed: int = 0, **bounds: Any) -> Iterator[Row]:
@@ -270,7 +272,10 @@ def rows(
 ) -> Iterator[Row]:
     """The keys with `prefix` and start <= key < stop (all in hex) of all shards, or of one, in order of the keys. At
     most `limit`. The last object is {shown, next}: `next` is the first key that the limit left out, in hex, or
-    null. It also has `unreadable` if damaged rows were left out."""
+    null. It also has `unreadable` if damaged rows were left out. Without `in_hex`, binary keys may be given as they are
+    shown."""
+    if not in_hex:
+        prefix, start, stop = _meant_prefix(now, prefix), _meant_bound(now, start), stop and _meant_bound(now, stop)
     txn = Skipping(now.txn)
     now = replace(now, txn=txn)
     prefix_end = prefix_stop(bytes.fromhex(prefix))
@@ -289,6 +294,22 @@ def rows(
         yield {"key": key_text(key, in_hex), "shard": number, "state": record.state.name.lower(), **value}
         count += 1
     yield {"shown": count, "next": following, **_unreadable(txn)}
+
+
+def _meant_prefix(now: Moment, typed: str) -> str:
+    """The binary prefix that is shown like this text, unless a key begins with the text. Both are in hex."""
+    meant = key_meant(bytes.fromhex(typed)).hex()
+    return typed if meant == typed or "key" in next(rows(now, typed, limit=1, in_hex=True)) else meant
+
+
+def _meant_bound(now: Moment, typed: str) -> str:
+    """The binary key that is shown like this text, if the state has it and not the text. Both are in hex."""
+
+    def has(key: str) -> bool:
+        return next(rows(now, key, limit=1, in_hex=True)).get("key") == key
+
+    meant = key_meant(bytes.fromhex(typed)).hex()
+    return meant if meant != typed and has(meant) and not has(typed) else typed
 
 
 def _unreadable(txn: Skipping) -> Row:

@@ -6,7 +6,7 @@ name and its fields.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -38,7 +38,7 @@ from shardkv.protocol import (
 from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
-from shardkv.tools.inspect.words import Row, counted, named, quoted, safe, span
+from shardkv.tools.inspect.words import Row, counted, is_text, named, quoted, safe, span
 
 Show = Callable[[bytes], str]
 HOLDER_BYTES = 16
@@ -100,18 +100,19 @@ class Narrator:
         return " ".join([type(command).__name__.lower(), *fields])
 
     def _lock(self, command: Transact) -> str:
-        """The three transactions of `shardkv.Lock`. The log does not mark them: they are known by their shape."""
+        """The three transactions of `shardkv.Lock`. The log does not mark them: they are known by their shape.
+        Another transaction may have that shape too, so the words leave out nothing that it writes or checks."""
         if len(command.keys) > 1:
             return ""
         name = self._key(command.key)
         match command:
             case ((Check(_, 0, None),), (SetStep(_, holder, int(ttl)),), (GetStep(),)):
-                if len(holder) == HOLDER_BYTES and ttl > 0:
-                    return f"lock {name} for {span(ttl)} if it is free"
+                if _is_holder(holder) and ttl > 0:
+                    return f"lock {name} = {self._value(holder)} for {span(ttl)} if it is free"
             case ((Check(_, int(version), None),), (ExpireStep(_, int(ttl)),), ()) if version:
                 return f"renew {name} for {span(ttl)} if it has version {version}"
-            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if len(holder) == HOLDER_BYTES:
-                return f"unlock {name} if this client holds it"
+            case ((Check(_, None, bytes(holder)),), (DeleteStep(),), ()) if _is_holder(holder):
+                return f"unlock {name} if it is {self._value(holder)}"
         return ""
 
     def _transaction(self, command: Transact) -> str:
@@ -146,6 +147,10 @@ class Narrator:
                 return f"delete {key}"
             case GetStep():
                 return f"get {key}"
+
+
+def _is_holder(value: bytes) -> bool:
+    return len(value) == HOLDER_BYTES and not is_text(value)
 
 
 def _condition(version: int | None) -> str:
@@ -296,11 +301,35 @@ def outcome_words(command: Command | None, outcome: Row) -> str:
     if code != "OK":
         why = _REFUSALS[code].format(*fields) if code in _REFUSALS else " ".join([code, *map(str, fields)])
         return safe(f"refused: {why}")
-    if isinstance(command, Transact) and command.checks:
-        if not isinstance(fields[0], list):
-            return "answered, the reply is no longer known"
-        if not fields[0][0]:
-            return "check failed" + (", else done" if outcome["effect"] == "applied" else "")
+    if isinstance(command, Transact):
+        return _transaction_words(command, fields[0], outcome["effect"])
     if isinstance(command, Put):
         return f"done, version {fields[0]}"
     return "no change" if outcome["effect"] == "none" else "done"
+
+
+def _transaction_words(command: Transact, reply: Any, effect: str | None) -> str:
+    if not isinstance(reply, list):
+        return "answered, the reply is no longer known"
+    wrote = effect != "none" and has_written(command, reply)
+    text = ("done" if wrote else "no change") if reply[0] else "check failed" + ", else done" * wrote
+    inner = [result[0] for step, result in _steps_done(command, reply) if isinstance(step, Transact) and step.checks]
+    failed = [number for number, held in enumerate(inner, 1) if not held]
+    return f"{text}, but {named('inner check', failed)} failed" if failed else text
+
+
+def _steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any]]:
+    """The steps that a transaction has done, each with its result. Those of inner transactions are among them."""
+    held, *results = reply
+    for step, result in zip(command.steps if held else command.otherwise, results, strict=False):
+        yield step, result
+        if isinstance(step, Transact):
+            yield from _steps_done(step, result)
+
+
+def has_written(command: Transact, reply: list[Any]) -> bool:
+    """Whether a step of the transaction has written, by its reply."""
+    return any(
+        bool(result) if isinstance(step, DeleteStep | ExpireStep) else not isinstance(step, GetStep | Transact)
+        for step, result in _steps_done(command, reply)
+    )

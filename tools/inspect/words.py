@@ -65,6 +65,11 @@ def shown(data: bytes, longest: int = 64) -> str:
     return text if len(data) <= longest else f"{text}... ({len(data)} bytes)"
 
 
+def is_text(data: bytes) -> bool:
+    """Whether `shown` shows these bytes as text."""
+    return shown(data, len(data)).encode() == data
+
+
 def safe(text: str) -> str:
     """Text from a disk for a terminal: characters that are not printable are escaped, so none of them is obeyed."""
     if text.isprintable():
@@ -90,9 +95,11 @@ _BARE = re.compile(r"[\w@%+:./{}#-]+")
 
 
 def quoted(data: bytes, longest: int = 64) -> str:
-    """As `shown`, for a key or a value among other words: in a shell's quotes unless it is a single word."""
+    """As `shown`, for a key or a value among other words: in a shell's quotes unless it is a single word. Text that
+    looks like binary data in hex is in quotes too."""
     text = shown(data, longest)
-    return text if _BARE.fullmatch(text) else "'" + text.replace("'", "'\\''") + "'"
+    bare = _BARE.fullmatch(text) and not (data.startswith(b"0x") and key_meant(data) != data)
+    return text if bare else "'" + text.replace("'", "'\\''") + "'"
 
 
 def key_meant(typed: bytes) -> bytes:

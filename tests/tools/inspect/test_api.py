@@ -31,6 +31,10 @@ def test_the_state_at_an_index_is_that_of_the_model(tmp_path: Path) -> None:
         assert (state.index, state.configuration) == (index, None)
         assert state.values == {key: (value, version) for key, (version, value) in past.rows[index].items()}
     assert set(peer.state(prefix=b"b/").values) == {key for key in past.rows[28] if key.startswith(b"b/")}
+    assert peer.state(prefix="b/") == peer.state(prefix=b"b/")
+    for wrong in (lambda: peer.state(1.5), lambda: next(peer.entries("1"))):
+        with pytest.raises(TypeError):
+            wrong()
     with pytest.raises(disks.DiskError, match="not in the log"):
         peer.state(past.last + 1)
     with pytest.raises(dataclasses.FrozenInstanceError):
@@ -68,6 +72,8 @@ def test_a_folder_has_a_state_and_no_log(tmp_path: Path) -> None:
             await kv.put("current", b"mine")
 
     trio.run(fill)
+    with pytest.raises(disks.DiskError, match="no controller"):
+        disks.open(tmp_path).configurations()
     (peer,) = disks.open(tmp_path).peers.values()
     assert (peer.state().index, peer.state().values) == (None, {b"current": (b"mine", 1)})
     with pytest.raises(disks.DiskError, match="has no log"):

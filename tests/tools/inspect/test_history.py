@@ -13,7 +13,9 @@ from shardkv.peer.tokens import Grant
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.types import Entry
+from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.export import export_peer
+from shardkv.tools.inspect.state import moment
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, noop
 from tests.tools.inspect.played_peer import Past, make_past
@@ -101,6 +103,32 @@ def test_only_the_key_that_expires_has_an_expiry(tmp_path: Path) -> None:
     directory = Made(0, log(*steps, p.Expire()), 9, gid=0).write(tmp_path)
     found = {key: [row["command"] for row in told(directory, key)[0]] for key in ("order", "cache", "late")}
     assert found == {"order": ["put", "delete"], "cache": ["transact", "expire"], "late": ["transact", "expire"]}
+
+
+def test_an_expiry_is_shown_if_an_operation_on_the_key_finds_it(tmp_path: Path) -> None:
+    brief = p.Transact((), (p.SetStep(b"k", b"x", 50),))
+    directory = Made(0, log(brief, p.Put(b"k", b"y", 0), brief, p.Delete(b"k")), 6, gid=0).write(tmp_path)
+    for place in (directory, tmp_path):
+        rows, _ = told(place, "k")
+        assert " ".join(row["command"] for row in rows) == "transact expire put transact expire delete"
+        assert rows[-1]["outcome"]["effect"] == "none"
+
+
+def test_a_key_that_expires_in_a_move_expires_once(tmp_path: Path) -> None:
+    before = [p.Install(0, 1, NEW(1)), p.Transact((), (p.SetStep(b"k", b"x", 50),)), p.Freeze(0, 2, 2, ())]
+    with open_peer(Made(0, log(*before), 5).write(tmp_path)) as peer, moment(peer, through_log=True, shards=1) as now:
+        _, summary, entries, _, _ = now.machine.read_shard(now.txn, 0, 2, b"", 1000)
+    after = [p.InstallChunk(0, 2, b"", entries), p.Install(0, 2, p.Summary(*summary))]
+    target = Made(0, log(*after), 4, gid=2).write(tmp_path)
+    found = [" ".join(row["command"] for row in told(place, "k", "--shards", 1)[0]) for place in (tmp_path, target)]
+    assert found == ["install transact expire freeze installchunk install", "installchunk install expire"]
+
+
+def test_a_text_and_the_binary_key_that_is_shown_like_it_are_not_mixed_up(tmp_path: Path) -> None:
+    steps = [p.Put(b"0xff", b"text"), p.Put(b"\xff", b"binary"), p.Delete(b"0xff")]
+    rows, end = told(Made(0, log(*steps), 5, gid=0).write(tmp_path), "0xff")
+    assert ([row["index"] for row in rows], end["now"]["found"]) == ([3, 5], False)
+    assert "give --hex" in end["limits"][0]
 
 
 def with_exports(past: Past, folder: Path) -> Path:

@@ -21,7 +21,7 @@ from shardkv.tools.cli.inspect.peer_commands import KINDS
 from shardkv.tools.inspect.directory import open_peer
 from shardkv.tools.inspect.replay import Target, replayed
 from shardkv.tools.inspect.table import fitted
-from shardkv.tools.inspect.wording import Narrator
+from shardkv.tools.inspect.wording import Narrator, outcome_words
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command
 from tests.tools.inspect.played_peer import Past, make_past
@@ -86,13 +86,18 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         ),
         (
             p.Transact((p.Check(b"job", 0),), (p.SetStep(b"job", HOLDER, 10_000),), (p.GetStep(b"job"),)),
-            "lock job for 10.0 s if it is free",
+            f"lock job = 0x{HOLDER.hex()} for 10.0 s if it is free",
         ),
         (p.Transact((p.Check(b"job", 4),), (p.ExpireStep(b"job", 900),)), "renew job for 900 ms if it has version 4"),
         (
             p.Transact((p.Check(b"job", None, HOLDER),), (p.DeleteStep(b"job"),)),
-            "unlock job if this client holds it",
+            f"unlock job if it is 0x{HOLDER.hex()}",
         ),
+        (
+            p.Transact((p.Check(b"k", 0),), (p.SetStep(b"k", b"sixteen-letters.", 900),), (p.GetStep(b"k"),)),
+            "transact: if k is missing, put k = sixteen-letters. for 900 ms; else get k",
+        ),
+        (p.Put(b"0xff", b"\xff"), "put '0xff' = 0xff"),
         (p.Freeze(1, 2, 3, ()), "freeze shard 1 for group 3 (change 2)"),
         (
             p.InstallChunk(1, 2, b"", p.encode_entries([(b"\0k", b"")])),
@@ -153,6 +158,42 @@ def test_the_outcomes_are_those_of_the_history(peer: Path) -> None:
     text = run("log", peer, "--outcomes")[1]
     assert "-> refused: " in text and "-> a repeat, no effect" in text and "-> done, version 1" in text
     assert text.endswith("-- the disks at hand do not show that the entries after 28 are committed\n")
+
+
+def test_the_outcome_of_a_transaction_says_what_it_has_written(tmp_path: Path) -> None:
+    put, brief = p.SetStep(b"k", b"v", None), p.Transact((), (p.SetStep(b"k", b"v", 1),))
+    there, missing = (p.Transact((check,), (put,)) for check in (p.Check(b"k"), p.Check(b"k", 0)))
+    steps = [
+        (brief, "done"),
+        (there, "check failed"),  # all that it has changed is to remove the expired key
+        (brief, "done"),
+        (p.Transact((), (p.DeleteStep(b"k"),)), "no change"),
+        (p.Transact((), (there,)), "no change, but inner check 1 failed"),
+        (p.Transact((), (missing, missing)), "done, but inner check 2 failed"),
+        (p.Transact((p.Check(b"k", 0),), (), (put,)), "check failed, else done"),
+    ]
+    directory = Made(0, [command(2 + n, 2, one) for n, (one, _) in enumerate(steps)], 8, gid=0).write(tmp_path)
+    assert [line.split("-> ")[1] for line in lines("log", directory, "--outcomes", "--from", 2)] == [
+        t for _, t in steps
+    ]
+    remembered = {"effect": None, "code": "OK", "fields": [[False, 1]]}
+    assert outcome_words(steps[-1][0], remembered) == "check failed, else done"
+    assert "of the kind transact" in run("log", directory, "--kind", "delete")[1]
+
+
+def test_a_scan_takes_keys_as_it_shows_them_and_shows_when_they_expire(tmp_path: Path) -> None:
+    puts = [p.Put(key, b"v") for key in (b"0xfe", b"a", b"\xfe", b"\xff")]
+    brief = p.Transact((), (p.SetStep(b"\xff\xff", b"v", 60_000),))
+    directory = Made(0, [command(2, 2, *puts, brief, time_ms=NOON_MS)], 2, gid=0).write(tmp_path)
+
+    def keys(*bounds: str) -> list[str]:
+        return [line.split()[0] for line in run("scan", directory, "--through-log", *bounds)[1].splitlines()[1:-1]]
+
+    assert keys("--prefix", "0xff") == keys("--start", "0xff") == ["0xff", "0xffff"]
+    assert keys("--start", "a", "--stop", "0xff") == ["a", "0xfe"]
+    assert keys("--start", "0xfe", "--limit", "2") == ["0xfe", "a"]  # the text goes first
+    for verb, *rest in (["scan"], ["get", "0xffff"]):
+        assert run(verb, directory, *rest, "--through-log")[1].count("expires at 2023-11-14 22:14:20.000") == 1
 
 
 def test_reading_goes_on_past_damaged_entries(past: Past, tmp_path: Path) -> None:

@@ -194,6 +194,7 @@ def log(
     wanted = {"key": None if key is None else key_hex(key, in_hex), "in_hex": in_hex, **_conditions(peer, rest)}
     wanted["salt"] = os.urandom(16).hex() if redact else None
     form = "jsonl" if as_json and form == "table" else form
+    kind = wanted.get("kind")
     counts: Counter[str] = Counter()
     shown = sys.stdout.isatty() and not count  # then a bar would be in the way
     with nullcontext(lambda done, total: None) if shown else progress_bar("entries") as progress:
@@ -208,6 +209,11 @@ def log(
         click.echo(", ".join(f"{number} {kind}" for kind, number in sorted(counts.items())) or "0")
     elif not counts:
         warn("the log has no such entry")
+    if kind in _IN_TRANSACTIONS and form == "table" and not count:
+        click.echo(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
+
+
+_IN_TRANSACTIONS = {"put": "one with a ttl or a lock", "delete": "a DEL of a Redis client"}
 
 
 def _conditions(peer: AtHand, options: Row) -> Row:

@@ -20,7 +20,7 @@ from shardkv.tools.inspect.beside import AtHand
 from shardkv.tools.inspect.key_history import KeyHistory, Question, key_history
 from shardkv.tools.inspect.reader import ask
 from shardkv.tools.inspect.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, counted, safe
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, safe
 from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
@@ -129,7 +129,11 @@ def key_line(row: Row) -> str:
         where += f", given to group {row['gid']}"
     if not row["found"]:
         return f"{row['key']}: no such key here ({where})"
-    return f"{row['key']}: version {row['version']}, {row['bytes']} bytes ({where})"
+    return f"{row['key']}: version {row['version']}, {row['bytes']} bytes{_expiry(row)} ({where})"
+
+
+def _expiry(row: Row) -> str:
+    return f", expires at {clock(row['expires_ms'])}" if row.get("expires_ms") else ""
 
 
 def key_text(row: Row) -> str:
@@ -175,7 +179,8 @@ def row_line(row: Row, complete: bool) -> str:
         return f"{row['shown']} rows" + ("" if row["next"] is None else ", and more: --limit")
     state = "" if row["state"] == "serving" else f" [{row['state']}]"
     value = row["value"] if complete else _short(row["value"])
-    return f"{row['key']}  shard {row['shard']}{state}, version {row['version']}, {row['bytes']} bytes  {value}"
+    held = f"version {row['version']}, {row['bytes']} bytes{_expiry(row)}"
+    return f"{row['key']}  shard {row['shard']}{state}, {held}  {value}"
 
 
 # --- sessions --------------------------------------------------------------------------------------------------------
