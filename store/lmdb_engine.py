@@ -63,6 +63,7 @@ TEMPORARY_SUFFIX = ".new"
 COPY = "shrink.mdb"
 SHRINK = durable_step("shrink", "the file is replaced by a copy without free pages")
 
+_SHORT_BYTES = 2048  # a record with so much payload fits into one page
 _DAMAGE = (lmdb.CorruptedError, lmdb.InvalidError, lmdb.PageNotFoundError, lmdb.PanicError)
 _open: dict[Path, LmdbEngine] = {}  # for writing. A forked process also finds what its parent had open
 _ENDED: dict[str, Any] = {}  # stands for the tables of a transaction that has ended
@@ -177,13 +178,21 @@ class _Txn:
 
 
 class _WriteTxn(_Txn):
-    __slots__ = ()
+    __slots__ = ("_long",)
+
+    def __init__(self, txn: Any, dbs: dict[str, Any]) -> None:
+        super().__init__(txn, dbs)
+        self._long: set[tuple[str, bytes]] = set()  # the records that this transaction may have given several pages
 
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
         """See `WriteTxn.put`."""
         db = self._db(table)
         if not 0 < len(key) <= MAX_KEY_BYTES:
             raise StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
+        if self._long and not append and (table, key) in self._long:
+            self._txn.delete(key, db=db)  # LMDB would keep all its pages, and `verify_pages` take that for damage
+        if len(payload) > _SHORT_BYTES:
+            self._long.add((table, key))
         if not self._txn.put(key, seal(table, key, payload), append=append, db=db):
             raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last one")
 

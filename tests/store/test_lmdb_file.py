@@ -130,3 +130,11 @@ def test_damaged_lists_every_bad_record_of_a_table(path: Path) -> None:
         assert "checksum" in found[b"2"]
         assert "version 9" in found[b"4"]
         assert list(engine.damaged("b")) == []
+
+
+@pytest.mark.parametrize("size", [0, 900, 9000, 30_000])
+def test_a_long_value_that_is_replaced_in_its_own_commit_leaves_sound_pages(path: Path, size: int) -> None:
+    with opened(path) as engine:
+        put(engine, "a", (b"k", bytes(20_000)), (b"l", bytes(4090)), (b"k", bytes(size)), (b"l", b"short"))
+        assert content(engine, "a") == {b"k": bytes(size), b"l": b"short"}
+    assert verify_pages(path) == []
