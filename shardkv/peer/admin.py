@@ -49,14 +49,19 @@ def levels_of(level: Level) -> Levels:
     return {"version": VERSION, "level": level.committed(), "level_max": LEVEL}
 
 
-async def answer_upgrade(level: Level, request: Request) -> None:
-    """Answer PEER_UPGRADE."""
+async def answer_upgrade(level: Level, node: Node, address_of: Callable[[int], str | None], request: Request) -> None:
+    """Answer PEER_UPGRADE. A peer that does not lead names the leader, because the caller may lack its address."""
+    led = node.is_leader()  # then it may propose the level, and NOT_LEADER would say that nothing has happened
     try:
         await level.raise_to(checked_level(array(request.args, 1)[0]))
     except CodecError as problem:
         request.reply(bad_request(problem))
     except NotRaised as refusal:
-        request.reply(error(Code.MAYBE if refusal.later else Code.REFUSED, str(refusal)))
+        if refusal.later and not led:
+            leader = node.leader()
+            request.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
+        else:
+            request.reply(error(Code.MAYBE if refusal.later else Code.REFUSED, str(refusal)))
     else:
         request.reply([int(Code.OK)])
 

@@ -235,7 +235,7 @@ class RaftReplica(Replica):
             case Method.PEER_REPLACE:
                 tasks.start_soon(answer_replace, self.node, request)
             case Method.PEER_UPGRADE:
-                tasks.start_soon(answer_upgrade, self.level, request)
+                tasks.start_soon(answer_upgrade, self.level, self.node, self.settings.address_of, request)
             case Method.PEER_DISK_IDS:
                 request.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:

@@ -4,8 +4,12 @@ import pytest
 import trio
 
 from shardkv.ctrler.api import upgrade
+from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NotANumber, Refused
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.types import LEVEL
+from shardkv.replies import reply_array
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimPeer
 from shardkv.tools.sim.world import simulate
@@ -60,6 +64,49 @@ def test_a_group_that_missed_the_upgrade_is_named_and_is_raised_before_a_shard_m
         await control.leave([2 if behind_is == "source" else 1])
         assert levels(cluster) == [2, 2, 2, 1]
         await all_keys_are_there(kv)
+
+    simulate(main)
+
+
+@pytest.mark.parametrize("raised_by", ["upgrade", "join"])
+def test_a_group_is_raised_although_the_controllers_lack_the_address_of_its_leader(raised_by):
+    async def main(world):
+        cluster, control, _ = await old_cluster(world)
+        group = cluster.group(3)
+        leader = await group.wait_leader()
+        followers = tuple(name for peer, name in group.names.items() if peer != leader)
+        if raised_by == "join":
+            await upgrade(control, 2)
+            await admit_group(cluster._controller().controller._group_of(3, followers), 2, 5.0, 1.0)
+        else:
+            await control.join({3: followers})
+            cluster.group(0).crash()  # so they forget the leader that the moves have found
+            cluster.group(0).start()
+            await upgrade(control, 2)
+        assert (levels(cluster), group.leaders()) == ([2, 2, 2, 2], [leader])
+
+    simulate(main)
+
+
+def test_a_follower_names_the_leader_and_a_leader_that_is_deposed_meanwhile_says_maybe():
+    async def main(world):
+        cluster, _, _ = await old_cluster(world)
+        group, rpc = cluster.group(1), world.net.rpc(cluster._client_host("controller"))
+        leader = await group.wait_leader()
+        others = [peer for peer in group.names if peer != leader]
+
+        async def ask(peer, level):
+            return reply_array(await rpc.call(group.names[peer], Method.PEER_UPGRADE, [level], gid=1, timeout_s=10))
+
+        assert await ask(others[0], 2) == [Code.NOT_LEADER, leader, group.names[leader]]
+        assert (await ask(others[0], LEVEL + 1))[0] == Code.REFUSED
+        assert await ask(leader, 2) == [Code.OK]
+        await trio.sleep(1)
+        assert await ask(others[0], 2) == [Code.OK]
+        group.crash(*others)
+        assert await ask(leader, 3) == [Code.MAYBE, "this peer does not lead"]  # its entry may still be committed
+        assert group.peers[leader].node.core.state.membership.level == 3
+        assert await ask(leader, 3) == [Code.NOT_LEADER, None, None]
 
     simulate(main)
 

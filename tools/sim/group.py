@@ -305,7 +305,7 @@ class SimGroup:
         if alive is not None and request.method == Method.PEER_INFO:
             request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
         elif alive is not None and alive.nursery is not None:
-            alive.nursery.start_soon(answer_upgrade, alive.level, request)
+            alive.nursery.start_soon(answer_upgrade, alive.level, alive.node, self.names.get, request)
 
     def _die(self, peer: int, error: BaseException) -> None:
         if isinstance(error, CorruptRecord):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from typing import Any
 from urllib.request import urlopen
 
@@ -18,7 +20,9 @@ import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_metrics
 
 import shardkv
+from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.api import ControllerClient
+from shardkv.ctrler.upgrade import raise_group
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.base import WrongServer
 from shardkv.tools.cluster.local import LocalCluster
@@ -170,3 +174,20 @@ async def test_a_lost_disk_is_refused_as_a_new_one_and_replaced_over_the_network
             assert await status_of("--connect", there.addresses["server-1-0"]) == (0, set(PEERS))
             there.kill(["server-1-0"])  # now the group needs the successor
             assert await kv.get("k") == (b"v", 1)
+
+
+@pytest.mark.slow
+async def test_the_address_of_one_follower_is_enough_to_raise_the_level_of_its_group(tmp_path: Path) -> None:
+    async with machines(tmp_path) as there:
+        group = PEERS[1:]
+        for name in group:
+            settings = there.folders[name] / f"{name}.toml"
+            settings.write_text(re.sub(r"(?m)^level = .*", "level = 1", settings.read_text()))
+            there.serve(name, "--new")
+        for name in group:
+            await there.until(name, health="ok", level=1)
+        while (leader := (await there.until(group[0]))["leader"]) is None:
+            await trio.sleep(0.05)
+        async with network(there.manifest.cluster, there.manifest.secret) as rpc:
+            await raise_group(GroupCaller(rpc, 1, [there.addresses[group[leader - 1]]], rng=Random(0)), 2, 60)
+        await there.until(group[leader], level=2)
