@@ -243,10 +243,14 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     target = replace(target, shards=shard_count(peer, target.shards))
     index = _index(target, here)
     from_stored = target.export is None and (here.base.index > 0 or index > here.last)
-    if from_stored and index < here.stored.index and (exports := kept_exports(peer.directory)):
-        with _from_kept_exports(peer, target, index, exports) as found:
-            yield found
+    exports = kept_exports(peer.directory) if from_stored else {}
+    if exports and index < here.stored.index:
+        with _from_kept_exports(peer, target, index, exports) as (then, summary):
+            yield then, summary | {"stored": list(here.stored), "stored_hash": here.stored_hash.hex()}
         return
+    earlier = [path for number, path in exports.items() if here.base.index <= number < index]
+    if earlier and index == here.stored.index <= here.last:  # so the stored state is not just compared with itself
+        target, from_stored = replace(target, export=earlier[-1]), False
     with (_from_stored if from_stored else _from_start)(peer, target) as reached:
         player, here = reached.player, reached.here
         known = target.shards is not None or peer.stamp.gid == 0

@@ -161,6 +161,15 @@ def test_kept_exports_give_the_whole_history_once(tmp_path: Path) -> None:
     ]
 
 
+def test_replay_checks_the_stored_state_against_a_kept_export_or_says_that_it_has_not(tmp_path: Path) -> None:
+    directory = with_exports(make_past(1), tmp_path / "kept")
+    out = run("replay", directory, "--to-index", "applied")[1]
+    assert "4 entries applied" in out and out.endswith("row by row: equal\n")
+    assert "not compared with the stored state of index 26" in run("replay", directory, "--to-index", 15)[1]
+    shutil.rmtree(directory / "exports")
+    assert "the log was not checked" in run("replay", directory, "--to-index", "applied")[1]
+
+
 def test_what_one_peer_has_compacted_another_one_tells(tmp_path: Path) -> None:
     past = make_past(1)
     past.write(tmp_path, 26, past.last, compact=22)

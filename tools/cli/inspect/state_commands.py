@@ -364,4 +364,6 @@ def _replay_text(row: Row, complete: bool) -> str:
     else:
         how = "by its hash" if row["compared"] == "hash" else "row by row"
         lines.append(f"compared with {stored}, {how}: {'it differs' if row['findings'] else 'equal'}")
+        if row["start"].startswith("the stored state"):
+            lines.append("the log was not checked: that needs an export of an earlier index (--export)")
     return "\n".join([*lines, *(f"FINDING: {finding}" for finding in row["findings"])])
