@@ -17,13 +17,16 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations
+from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
 
+from shardkv.places import peer_name
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.tools.inspect.commitment import Commitment, LogShape
 from shardkv.tools.inspect.facts import DIGEST_BYTES, Digests, Disk, Facts
 from shardkv.tools.inspect.findings import Finding, listed
+from shardkv.tools.inspect.scope import by_its_name
 from shardkv.tools.inspect.words import clock, position
 
 CHUNK = 8192
@@ -92,7 +95,8 @@ class Group:
 def replace_command(disk: Disk) -> str:
     """The command that gives a peer a new disk."""
     if disk.place.is_dir() or disk.owner is None:
-        return f"`shardkv peer replace {disk.label} --dir {quote(str(disk.place.parent))}`"
+        place = by_its_name(disk.place)
+        return f"`shardkv peer replace {place.name} --dir {quote(str(place.parent))}`"
     return f"`shardkv peer replace {disk.owner.name}`"
 
 
@@ -141,12 +145,9 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
         if any(log.shape.last > at for log in lacking):
             advice = _rescue(witness)
         else:
-            few = "only one" if group.spare < 2 else f"at most {group.spare}"
             advice = (
                 f"Do not start {listed(names)} together, as `shardkv up` would: they can elect a leader that lacks these "
-                f"entries. Copy all directories. Start {listed(holders)} and {few} of the others with `shardkv peer start "
-                "NAME`, not one that another finding warns of. Start the rest when `shardkv status` shows that those "
-                "have caught up."
+                f"entries. {_start_in_turn(group, holders)}"
             )
         evidence = (
             f"{witness.label} has stored that {position(at)} is committed",
@@ -156,6 +157,15 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
         suspects = tuple(log.label for log in voting)
         yield Finding("fault", "rolled-back", group.place, text, suspects, evidence, OLD_COPY, advice)
         return
+
+
+def _start_in_turn(group: Group, first: Sequence[str]) -> str:
+    """The others are too few to elect a leader without the vote of one of `first`."""
+    few = "only one" if group.spare < 2 else f"at most {group.spare}"
+    return (
+        f"Copy all directories. Start {listed(first)} and {few} of the others with `shardkv peer start NAME`, if possible "
+        "one that has not gone back in time. Start the rest when `shardkv status` shows that those have caught up."
+    )
 
 
 def _common(a: LogShape, b: LogShape) -> int:
@@ -196,6 +206,23 @@ def went_back(disk: Disk, text: str, *evidence: str) -> Finding:
         "one backup, start them all."
     )
     return Finding("fault", "rolled-back", str(disk.place), text, (disk.label,), evidence, OLD_COPY, advice)
+
+
+def without_a_majority(group: Group, found: Sequence[Finding]) -> list[Finding]:
+    """`found`, with other advice for the peers that went back if too few are left to replace them."""
+    places = {str(disk.place) for disk in group.disks}
+    back = {one.place for one in found if one.kind == "rolled-back" and one.severity == "fault"} & places
+    lost = {one.place for one in found if one.kind == "missing"} - places
+    names = {peer_name(group.gid, peer) for peer in range(group.size)}
+    unfit = back | {str(disk.place) for disk in group.disks if disk.damage}
+    if len(unfit) + sum(Path(place).name in names for place in lost) <= group.spare:
+        return list(found)
+    advice = "Put its newest directory back. If that is lost, too few peers are left to replace it"
+    if sound := [disk.label for disk in group.disks if str(disk.place) not in unfit]:
+        advice += f", and acknowledged writes may be lost. {_start_in_turn(group, sound)}"
+    else:
+        advice += ". Copy all directories. Start the group only if you give up what was written after the old copy."
+    return [replace(one, advice=advice) if one.kind == "rolled-back" and one.place in back else one for one in found]
 
 
 def _lost_election(group: Group) -> Iterator[Finding]:

@@ -14,6 +14,7 @@ from shardkv.tools.inspect.facts import Disk, Owner
 from shardkv.tools.inspect.findings import TOGETHER, Finding, listed
 from shardkv.tools.inspect.scope import ClusterFolder, Scope
 from shardkv.tools.inspect.shard_check import InForce
+from shardkv.tools.inspect.words import counted
 
 Owned = Sequence[tuple[Disk, Owner]]
 BY_HAND = "directories were moved or copied by hand, or the wrong disk is mounted"
@@ -36,7 +37,7 @@ def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
     members = Members(named if named in counts else max(counts, key=counts.__getitem__, default=named))
     members.findings += _clusters(owned, members.cluster, named)
     owned = [(disk, owner) for disk, owner in owned if owner.cluster == members.cluster]
-    members.findings += [*_copies(owned), *_misplaced(owned)]
+    members.findings += [*_copies(owned), *_misplaced(owned, scope.lost)]
     old = dict(_replaced(owned, scope.folders))
     members.findings += old.values()
     chosen: dict[tuple[int, int], Disk] = {}
@@ -83,14 +84,28 @@ def _copies(owned: Owned) -> Iterator[Finding]:
             text += ": one of them replaces another peer's" if split_name(disk.label) else ""
             suspects = (disk.label,) if original.label == owner.name else (original.label, disk.label)
             advice = f"Never run both: the peer would vote twice. Move {listed(suspects, 'or')} elsewhere."
+            for old, new in ((original, disk), (disk, original)):
+                if _is_newer(new, old) and new.label in suspects:
+                    suspects = (old.label,) if len(suspects) > 1 else (old.label, new.label)
+                    advice = (
+                        f"Never run both: the peer would vote twice. {new.label} is the newer one. Move {old.label} "
+                        f"elsewhere, and {new.label} to {old.place.with_name(owner.name)}."
+                    )
             yield Finding("fault", "copy", TOGETHER, text, suspects, (), BY_HAND, advice)
 
 
-def _misplaced(owned: Owned) -> Iterator[Finding]:
+def _is_newer(one: Disk, other: Disk) -> bool:
+    ours, theirs = (disk.facts.shape if disk.facts else None for disk in (one, other))
+    return bool(ours and theirs and ours.term >= theirs.term and (ours.last, ours.term) > (theirs.last, theirs.term))
+
+
+def _misplaced(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
+    """A copy may have any name, unless the peer looks for its directory in vain."""
     at_home = {owner for disk, owner in owned if disk.place.name == owner.name}
     for disk, owner in owned:
-        if split_name(disk.place.name) and disk.place.name != owner.name and owner not in at_home:
-            advice = f"Move it to {disk.place.with_name(owner.name)}. No peer starts on the disk of another one."
+        home = disk.place.parent / owner.name
+        if (split_name(disk.place.name) or home in lost) and disk.place.name != owner.name and owner not in at_home:
+            advice = f"If it is that peer's newest directory, move it to {home}. Inspect again before you start it."
             text = f"it has the disk of {owner.name}"
             yield Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), BY_HAND, advice)
 
@@ -159,9 +174,8 @@ def _gid(name: str) -> int:
 def _lost(path: Path, group: Group | None, size: int) -> Finding:
     text = f"the directory of {path.name} is {'empty' if path.is_dir() else 'missing'}"
     left = [] if group is None else [disk.label for disk in group.disks if not disk.damage]
-    evidence = (
-        f"group {_gid(path.name)} has " + (f"{size} voters; " if size else "") + f"intact: {listed(left) or 'no peer'}"
-    )
+    voters = f" has {counted(size, 'voter')}" if size else ""
+    evidence = f"group {_gid(path.name)}{voters}; intact: {listed(left) or 'no peer'}"
     command = f"`shardkv peer replace {path.name} --dir {quote(str(path.parent))}`"
     advice = f"If you have it, put it back as it was. {way_on(command, left, size)}"
     cause = "it was deleted or moved, or its disk is not mounted"

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from shlex import quote
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import ZERO
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.inspect.cross_check import Group, Log, replace_command, went_back
+from shardkv.tools.inspect.cross_check import OLD_COPY, Group, Log, replace_command, went_back
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.findings import TOGETHER, Finding, listed
 from shardkv.tools.inspect.last_words import LastWords
 from shardkv.tools.inspect.member_check import BY_HAND, way_on
-from shardkv.tools.inspect.scope import is_folder
+from shardkv.tools.inspect.scope import by_its_name, is_folder
 from shardkv.tools.inspect.words import clock, counted, position
 
 EVIDENCE_MAX = 10
@@ -36,7 +37,7 @@ def damage(disk: Disk, group: Group | None) -> Iterator[Finding]:
     kind, cause = _cause(found[0], gone)
     more = [f"... and {len(found) - 1 - EVIDENCE_MAX} more"] if len(found) > EVIDENCE_MAX + 1 else []
     evidence = (*found[1 : EVIDENCE_MAX + 1], *more)
-    yield Finding("fault", kind, place, found[0], (disk.label,), evidence, cause, _advice(disk, group, kind, gone))
+    yield Finding("fault", kind, place, found[0], (disk.label,), evidence, cause, _advice(disk, group, kind))
 
 
 def _gone(disk: Disk) -> list[str]:
@@ -62,7 +63,7 @@ def _cause(text: str, gone: list[str]) -> tuple[str, str]:
     return "damaged", "the disk, or a copy that was interrupted or made while the peer ran"
 
 
-def _advice(disk: Disk, group: Group | None, kind: str, gone: list[str]) -> str:
+def _advice(disk: Disk, group: Group | None, kind: str) -> str:
     repair = f"`shardkv inspect repair {quote(str(disk.place))} NEW` copies what is readable."
     if group is None or (len(group.disks) == 1 and group.size != 1):
         return (
@@ -72,27 +73,37 @@ def _advice(disk: Disk, group: Group | None, kind: str, gone: list[str]) -> str:
     if group.size <= 1:
         return f"No other peer has this data. Restore a backup, or keep a copy and see what is left: {repair}"
     lost = way_on(replace_command(disk), intact, group.size)
-    if gone == ["state"] or all(text.startswith(("state/", "shard ", "the state ")) for text in disk.damage):
+    if _only_its_state(disk):
+        if disk.facts and disk.facts.base and all(_stateless(log) for log in group.logs):
+            return "Its log is compacted, and no peer at hand can send it a state. Keep a copy. Put its newest state/ back."
         return "Its log has all its promises. Start it with its group: it makes a new state."
     if kind == "damaged":
         return f"Start it with its group: it repairs what it safely can, or refuses to start. {lost}"
     return f"It cannot start like this. Put its own newest files back. {lost}"
 
 
+def _only_its_state(disk: Disk) -> bool:
+    """It is damaged, but its log is not."""
+    if gone := _gone(disk):
+        return gone == ["state"]
+    return bool(disk.damage) and all(text.startswith(("state/", "shard ", "the state ")) for text in disk.damage)
+
+
 def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
     """The peer's log of events against its disk. The log was read first."""
     if words is None:
         return
-    facts = disk.facts
+    facts, place = disk.facts, by_its_name(disk.place)
+    if words.unreadable:
+        text = f"it cannot be read, so {disk.label} was not compared with it: {words.unreadable}"
+        yield Finding("unchecked", "unreadable", str(words.file), text)
     if words.dead and not (facts and facts.running):
         death = words.deaths[-1]
         evidence = (f"{words.file} says so at {clock(death.time_ms)}",)
-        advice = (
-            f"Remove the cause, then run `shardkv peer start {disk.place.name} --dir {quote(str(disk.place.parent))}`."
-        )
+        advice = f"Remove the cause, then run `shardkv peer start {place.name} --dir {quote(str(place.parent))}`."
         text = f"it ended with an error: {death.why}"
         yield Finding("fault", "died", str(disk.place), text, (disk.label,), evidence, advice=advice)
-    if facts is None or facts.shape is None or disk.owner is None or disk.owner.name != disk.place.name:
+    if facts is None or facts.shape is None or disk.owner is None or disk.owner.name != place.name:
         return
     if not facts.shape.counts or not facts.boot or disk.damage:  # a new or migrated disk has not written this log
         return
@@ -106,9 +117,43 @@ def own_log(disk: Disk, words: LastWords | None) -> Iterator[Finding]:
         yield went_back(disk, text, f"{proof}, and term {words.term} after that")
 
 
+def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """Peers that have run on an old disk. That disk has gone on since, so only their own logs still show it."""
+    told = [(disk, said) for disk in group.disks if (said := words[disk.place]) and said.relapses]
+    for moment in sorted((one.time_ms for _, said in told for one in said.relapses), reverse=True):
+        evidence = {
+            disk.label: f"{said.file} says at {clock(one.time_ms)}: {one.text}"
+            for disk, said in told
+            for one in said.relapses
+            if one.since_ms <= moment <= one.time_ms
+        }
+        if len(evidence) == group.size:  # all were down at one moment, so none can have filled another
+            text = "all its peers were started on old copies: what was written after those copies is lost"
+            advice = (
+                "If you have the newer directories, keep them: `shardkv inspect scan` reads their keys. Putting them back "
+                "loses what was written since. If you have restored a backup on purpose, move these files out of logs/."
+            )
+            yield Finding(
+                "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY, advice
+            )
+            return
+    for disk, said in told:
+        last = said.relapses[-1]
+        text = f"at {clock(last.time_ms)} it was started on an old copy: {last.text}"
+        yield Finding("note", "went-back", str(disk.place), text)
+
+
+def _stateless(log: Log) -> bool:
+    """It needs a snapshot from another peer."""
+    if log.facts.applied is not None:
+        return log.facts.applied.index < log.facts.base
+    unusable = log.disk.facts is not None and log.disk.facts.applied is None
+    return log.facts.base > 0 and unusable and _only_its_state(log.disk)
+
+
 def no_state_left(group: Group) -> Iterator[Finding]:
     """Each peer waits for a snapshot that none can send."""
-    stateless = [log.label for log in group.later if log.facts.applied and log.facts.applied.index < log.facts.base]
+    stateless = [log.label for log in group.later if _stateless(log)]
     if group.size and len(stateless) == group.size:
         text = "no peer has a state that its log continues: what was compacted is lost"
         cause, advice = "state/ was lost on all peers", "Put the newest state/ of one peer back, or restore a backup."

@@ -59,7 +59,24 @@ def scope_of(paths: Iterable[Path]) -> Scope:
         lost += sorted({*filter(_is_empty, inside), *_absent(folders[-1])})
         found = [one for one in inside if one not in aside and one not in lost]
         places |= dict.fromkeys(found if found or lost else [path])
-    return Scope(tuple(places), tuple(folders), tuple(lost), tuple(aside))
+    return Scope(_each_once(list(places)), tuple(folders), tuple(lost), tuple(aside))
+
+
+def _each_once(places: list[Path]) -> tuple[Path, ...]:
+    """A link or another spelling is no second disk. Two peers' names for one directory both stay: that is a fault."""
+    real = {place: os.path.realpath(place) for place in places}
+    named = {real[place] for place in places if split_name(place.name)}
+    found: dict[tuple[str, object], Path] = {}
+    for place in places:
+        if (name := split_name(place.name)) or real[place] not in named:
+            found.setdefault((real[place], name), place)
+    return tuple(found.values())
+
+
+def by_its_name(place: Path) -> Path:
+    """The directory of a peer under the peer's name, if it was given as `.` or by a link."""
+    real = Path(os.path.realpath(place))
+    return real if split_name(real.name) and not split_name(place.name) else place
 
 
 def is_folder(path: Path) -> bool:

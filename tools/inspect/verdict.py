@@ -12,18 +12,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import get_args
 
 from shardkv.places import MANIFEST_FILE, split_name
 from shardkv.tools.inspect import peer_check
-from shardkv.tools.inspect.cross_check import Group, cross_check
+from shardkv.tools.inspect.cross_check import Group, cross_check, without_a_majority
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.findings import Finding, Result, SeenPeer, Severity, Verdict
 from shardkv.tools.inspect.gather import Progress, examine, read_again, survey
-from shardkv.tools.inspect.last_words import last_words
+from shardkv.tools.inspect.last_words import LastWords, last_words
 from shardkv.tools.inspect.member_check import Members, absent, sort_out
 from shardkv.tools.inspect.scope import Scope, scope_of
 from shardkv.tools.inspect.shard_check import InForce, change_notes, in_force, shard_check, witnesses
@@ -53,11 +53,9 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
             between = list(_between(members, known))
     found = [one for disk in disks for one in peer_check.damage(disk, _group_of(disk, members))]
     found += [*members.findings, *absent(disks, scope, members.groups, known), *between]
-    proved = {one.place for one in between}
-    for disk in disks:
-        found += (
-            one for one in peer_check.own_log(disk, words[disk.place]) if one.kind == "died" or one.place not in proved
-        )
+    found += _own_logs(disks, members.groups.values(), words, between)
+    for group in members.groups.values():
+        found = without_a_majority(group, found)
     found += [*_unchecked(scope, members, found), *change_notes(members.groups, known)]
     found += peer_check.crashes(members.groups.values(), len(disks))
     faulty = {one.place for one in between}
@@ -81,6 +79,19 @@ def _between(members: Members, known: InForce | None) -> Iterator[Finding]:
         yield from cross_check(group)
         yield from peer_check.no_state_left(group)
     yield from shard_check(members.groups, known)
+
+
+def _own_logs(
+    disks: Iterable[Disk], groups: Iterable[Group], words: Mapping[Path, LastWords | None], known: Iterable[Finding]
+) -> Iterator[Finding]:
+    """What the peers' logs of events add to the faults that are known."""
+    proved = {one.place for one in known}
+    for disk in disks:
+        yield from (
+            one for one in peer_check.own_log(disk, words[disk.place]) if one.kind == "died" or one.place not in proved
+        )
+    for group in groups:
+        yield from peer_check.relapses(group, words)
 
 
 def _unchecked(scope: Scope, members: Members, found: Sequence[Finding]) -> Iterator[Finding]:
@@ -113,11 +124,13 @@ def _seen(disk: Disk, group: Group | None) -> SeenPeer:
 
 def compare_group(places: Sequence[Path]) -> tuple[Group, list[Finding]]:
     """The peers of one group, and the faults between them that need no look at each record."""
+    words = {place: last_words(place) for place in places}
     disks = survey(places)
     group = next(iter(sort_out(disks, Scope(tuple(places), (), (), ())).groups.values()), Group(0, ()))
     if any(cross_check(group)) and any(log.facts.running for log in group.logs):
         read_again(disks)
-    return group, [found for found in cross_check(group) if found.kind != "diverged"]
+    faults = [found for found in cross_check(group) if found.kind != "diverged"]
+    return group, faults + [found for found in _own_logs(disks, [group], words, faults) if found.kind == "rolled-back"]
 
 
 # --- verify ----------------------------------------------------------------------------------------------------------

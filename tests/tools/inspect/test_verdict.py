@@ -7,7 +7,7 @@ import re
 import shutil
 import zlib
 from base64 import urlsafe_b64decode
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, chdir, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,8 @@ from shardkv.protocol import Put
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_hard, write_hard
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.inspect.cross_check import Group, cross_check
+from shardkv.tools.inspect.gather import survey
 from shardkv.tools.inspect.reader import ask
 from shardkv.tools.inspect.verdict import judge
 from tests.tools.inspect.helpers import run
@@ -121,6 +123,78 @@ def test_the_last_release_gets_the_answer_that_it_asks_for(tmp_path: Path) -> No
     assert (answer["first"], len(answer["digests"]), answer["findings"]) == (1, 7 * 16, [])
 
 
+def test_no_peer_is_to_be_replaced_by_a_group_without_a_majority(tmp_path: Path) -> None:
+    write(tmp_path, Made(0), Made(1, LOG, 9), Made(2, LOG, 9))
+    assert "peer replace server-1-0" in run(tmp_path)[1]
+    shutil.rmtree(tmp_path / "server-1-1")
+    (back,) = (found for found in judge([tmp_path]).findings if found.kind == "rolled-back")
+    assert "peer replace" not in back.advice and "Start server-1-2 and only one of the others" in back.advice
+
+
+def start(ms: int, boot: int, term: int = 2, mode: str = "voter") -> dict[str, Any]:
+    return {"time": NOON_MS + ms, "event": "recovered", "boot": boot, "term": term, "mode": mode}
+
+
+@pytest.mark.parametrize(
+    ("again", "apart_ms", "lost"),
+    [
+        ({"boot": 3}, 1, True),
+        ({"boot": 4, "term": 1}, 1, True),
+        ({"boot": 3}, 100, False),  # one after the other, while the group ran
+        ({"boot": 4}, 1, False),
+        ({"boot": 1}, 1, False),
+        ({"boot": 2, "mode": "recovering"}, 1, False),
+    ],
+)
+def test_a_group_that_ran_on_old_copies_stays_a_loss(tmp_path: Path, again: Any, apart_ms: int, lost: bool) -> None:
+    for n, peer in enumerate(write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))):
+        stop = {"time": NOON_MS + 10 + n * apart_ms, "event": "stopped"}
+        own_log(tmp_path, peer.name, start(0, 3), stop, start(20 + n * apart_ms, **again))
+    assert faults(tmp_path) == [("rolled-back", ("server-1-0", "server-1-1", "server-1-2"))] * lost
+    assert run("diff", tmp_path)[0] == lost
+    assert ("it was started on an old copy" in run(tmp_path)[1]) == (apart_ms == 100)
+
+
+# --- states ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.process
+def test_the_peer_whose_state_differs_from_a_majority_has_diverged(cluster: Path) -> None:
+    disks = survey(sorted(cluster.glob("server-1-?")))
+
+    def diverged(*states: tuple[int, str]) -> list[tuple[str, tuple[str, ...]]]:
+        told = [
+            replace(disk, facts=replace(disk.facts, applied=LogId(2, index), state_hash=state_hash))
+            for disk, (index, state_hash) in zip(disks, states, strict=True)
+        ]
+        return [(found.kind, found.suspects) for found in cross_check(Group(1, told))]
+
+    assert diverged((5, "aa"), (5, "aa"), (6, "bb")) == []
+    assert diverged((5, "aa"), (5, "bb"), (5, "aa")) == [("diverged", ("server-1-1",))]
+    assert diverged((5, "aa"), (5, "bb"), (6, "cc")) == [("diverged", ("server-1-0", "server-1-1"))]
+
+
+@pytest.mark.parametrize("how", ["emptied", "deleted", "cut"])
+def test_compacted_entries_are_lost_with_the_last_state(tmp_path: Path, how: str) -> None:
+    peers = write(tmp_path, *(Made(peer, LOG, 9, compact=LogId(2, 8)) for peer in range(3)))
+    for peer in peers:
+        assert "no-state" not in dict(faults(tmp_path))
+        if how == "cut":
+            (peer / "state" / "data.mdb").write_bytes(b"")
+            continue
+        shutil.rmtree(peer / "state")
+        if how == "emptied":
+            shutil.move(Made(peers.index(peer)).write(tmp_path / "new") / "state", peer)
+    assert dict(faults(tmp_path))["no-state"] == tuple(peer.name for peer in peers)
+    assert "makes a new state" not in run(tmp_path)[1]
+
+
+def test_whole_logs_make_up_for_all_states(tmp_path: Path) -> None:
+    for peer in write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3))):
+        shutil.rmtree(peer / "state")
+    assert "no-state" not in dict(faults(tmp_path)) and "makes a new state" in run(tmp_path)[1]
+
+
 # --- members, halves and the peers' own logs -------------------------------------------------------------------------
 
 
@@ -162,6 +236,41 @@ def test_a_machine_of_a_larger_cluster_has_lost_nobody(cluster: Path) -> None:
 def test_a_disk_that_knows_fewer_starts_than_the_peers_own_log_went_back(cluster: Path) -> None:
     own_log(cluster, "server-1-1", {"event": "recovered", "boot": 7, "term": 2})
     assert faults(cluster) == [("rolled-back", ("server-1-1",))]
+    assert run("diff", "--group", 1, cluster)[0] == 1
+    with chdir(cluster / "server-1-1"):
+        code, out, _ = run(".")
+    assert code == 1 and f"peer replace server-1-1 --dir {cluster}`" in out
+
+
+@pytest.mark.process
+def test_a_log_of_events_that_cannot_be_read_is_not_fine(cluster: Path) -> None:
+    file = cluster / "logs" / "server-1-1.jsonl"
+    file.unlink()
+    assert run(cluster)[0] == 0
+    file.mkdir()  # the tests may run as root, who can read every file
+    code, out, _ = run(cluster)
+    assert code == 3 and f"NOT CHECKED  {file}" in out
+
+
+@pytest.mark.process
+def test_a_renamed_directory_is_misplaced_until_a_link_has_its_name(cluster: Path) -> None:
+    (cluster / "server-1-1").rename(cluster / "disk")
+    assert faults(cluster) == [("misplaced", ("disk",))]
+    (cluster / "server-1-1").symlink_to("disk")
+    assert judge([cluster, cluster / "logs" / ".." / "server-1-0"]).result == "fine"
+    shutil.rmtree(cluster / "server-1-2")
+    (cluster / "server-1-2").symlink_to("disk")
+    assert faults(cluster) == [("copy", ("server-1-2",))]
+
+
+def test_of_two_copies_the_newer_one_is_kept(tmp_path: Path) -> None:
+    Made(1, LOG, 9).write(tmp_path).rename(tmp_path / "kept")
+    write(tmp_path, Made(0, LOG, 9), Made(1, LOG[:3], 4), Made(2, LOG, 9))
+    assert f"Move server-1-1 elsewhere, and kept to {tmp_path / 'server-1-1'}." in run(tmp_path)[1]
+    (tmp_path / "server-1-1").rename(tmp_path / "old")
+    assert faults(tmp_path) == [("copy", ("old",))]
+    (tmp_path / "kept").rename(tmp_path / "server-1-1")
+    assert "Move old elsewhere." in run(tmp_path)[1]
 
 
 def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
