@@ -21,8 +21,8 @@ from shardkv.tools.inspect.words import clock, counted, position
 EVIDENCE_MAX = 10
 
 
-def damage(disk: Disk, group: Group | None) -> Iterator[Finding]:
-    """What `verify` has found in one directory, as one finding with its cause."""
+def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
+    """What `verify` has found in one directory, as one finding with its cause. `whole`: the whole cluster was given."""
     place, found = str(disk.place), disk.damage
     yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
     if not found:
@@ -37,7 +37,7 @@ def damage(disk: Disk, group: Group | None) -> Iterator[Finding]:
     kind, cause = _cause(found[0], gone)
     more = [f"... and {len(found) - 1 - EVIDENCE_MAX} more"] if len(found) > EVIDENCE_MAX + 1 else []
     evidence = (*found[1 : EVIDENCE_MAX + 1], *more)
-    yield Finding("fault", kind, place, found[0], (disk.label,), evidence, cause, _advice(disk, group, kind))
+    yield Finding("fault", kind, place, found[0], (disk.label,), evidence, cause, _advice(disk, group, kind, whole))
 
 
 def _gone(disk: Disk) -> list[str]:
@@ -63,9 +63,11 @@ def _cause(text: str, gone: list[str]) -> tuple[str, str]:
     return "damaged", "the disk, or a copy that was interrupted or made while the peer ran"
 
 
-def _advice(disk: Disk, group: Group | None, kind: str) -> str:
+def _advice(disk: Disk, group: Group | None, kind: str, whole: bool) -> str:
     repair = f"`shardkv inspect repair {quote(str(disk.place))} NEW` copies what is readable."
-    if group is None or (len(group.disks) == 1 and group.size != 1):
+    if group is None and whole:
+        return f"No peer of its group can be read. Keep copies. Restore a backup, or see what is left: {repair}"
+    if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):
         return (
             f"Keep a copy. If the peer has a group, inspect the whole cluster: the others may have everything. {repair}"
         )

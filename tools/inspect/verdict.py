@@ -51,7 +51,8 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
         if between and any(disk.facts and disk.facts.running for disk in disks):
             read_again(disks)
             between = list(_between(members, known))
-    found = [one for disk in disks for one in peer_check.damage(disk, _group_of(disk, members))]
+    whole = any(folder.whole for folder in scope.folders)
+    found = [one for disk in disks for one in peer_check.damage(disk, _group_of(disk, members), whole)]
     found += [*members.findings, *absent(disks, scope, members.groups, known), *between]
     found += _own_logs(disks, members.groups.values(), words, between)
     for group in members.groups.values():

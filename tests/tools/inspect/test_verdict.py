@@ -273,6 +273,15 @@ def test_of_two_copies_the_newer_one_is_kept(tmp_path: Path) -> None:
     assert "Move old elsewhere." in run(tmp_path)[1]
 
 
+def test_who_gives_the_whole_cluster_is_not_sent_to_it(tmp_path: Path) -> None:
+    peers = write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))
+    for peer, words in zip(peers, ("peer replace", "no majority", "No peer of its group can be read"), strict=True):
+        (peer / "log" / "data.mdb").write_bytes(b"")
+        out = run(tmp_path)[1]
+        assert words in out and "inspect the whole cluster" not in out
+    assert "inspect the whole cluster" in run(peers[0])[1]
+
+
 def test_a_lost_or_old_half_is_named(tmp_path: Path) -> None:
     new, old = Made(0, LOG, 9, compact=LogId(2, 8)).write(tmp_path), Made(0, LOG[:2], 2).write(tmp_path / "old")
     shutil.rmtree(new / "log")
