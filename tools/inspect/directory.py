@@ -42,6 +42,7 @@ from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatM
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
 from shardkv.tools.inspect.stopped import watching
+from shardkv.tools.inspect.words import has_no_log
 
 PROBLEMS_MAX = 10
 """How many problems of one file are shown. One flipped bit can cause hundreds."""
@@ -54,6 +55,10 @@ commit is taken."""
 
 class NotThere(CannotOpen):
     """There is nothing to read: this is not a peer's directory, a file is missing, or this user may not read it."""
+
+
+class LogMissing(NotThere):
+    """log/ is gone, and state/ shows that there was one."""
 
 
 def environments(directory: Path) -> dict[str, Path]:
@@ -86,7 +91,7 @@ def _paths(directory: Path) -> dict[str, Path]:
 def _must_be_there(path: Path) -> None:
     file = path / DATA_FILE
     if not path.is_dir():
-        raise NotThere(f"{path.parent}: {path.name}/ is missing")
+        raise (LogMissing if path.name == "log" else NotThere)(f"{path.parent}: {path.name}/ is missing")
     if os.access(path, os.X_OK) and not file.is_file():
         raise NotThere(f"{path} is empty: {DATA_FILE} is missing")
     if not os.access(file, os.R_OK):
@@ -179,9 +184,9 @@ class OpenPeer:
         return "log" not in self.engines and not self.without_log
 
     def warning(self) -> dict[str, str]:
-        """The key `warning` for an answer (see `verbs`), if log/ or a part of a file is missing from it."""
+        """For an answer (see `verbs`): the key `cut_off` if a part of its file is gone, else `warning` if log/ is."""
         lacks = [self.without_log and f"this answer is without log/: {self.without_log}", self.cut]
-        return {"warning": "; ".join(filter(None, lacks))} if any(lacks) else {}
+        return {"cut_off" if self.cut else "warning": "; ".join(filter(None, lacks))} if any(lacks) else {}
 
     @property
     def log(self) -> LmdbEngine:
@@ -189,7 +194,7 @@ class OpenPeer:
         if self.without_log:
             raise StoreError(self.without_log)
         if "log" not in self.engines:
-            raise NotThere(f"{self.directory} belongs to a kvsrv, which has no log")
+            raise NotThere(has_no_log(str(self.directory), self.stamp.cluster))
         return self.engines["log"]
 
     @property

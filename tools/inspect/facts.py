@@ -141,7 +141,7 @@ class Digests:
 @dataclass
 class Disk:
     """A place that was read. `label` is its name for people. `problems` is what is wrong with it by itself, and `opened`
-    is false if there was nothing to read.
+    is false if there was nothing to read. `log_missing`: the reason is that log/ is gone.
 
     Running peers are read at different moments, so a peer may lack something only because it was read early. Hence a
     rule takes what *has happened* from `facts`, and what a peer *lacks* from `later`, which was read after the facts of
@@ -156,6 +156,7 @@ class Disk:
     facts: Facts | None = None
     later: Facts | None = None
     digests: Digests | None = None
+    log_missing: bool = False
 
     @property
     def damage(self) -> list[str]:

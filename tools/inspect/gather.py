@@ -90,7 +90,8 @@ def _reports(
 def _disk(place: Path, label: str, answer: Row, digests: Digests | None) -> Disk:
     owner = Owner(*answer["owner"]) if answer.get("owner") else None
     facts = Facts.from_row(answer["facts"]) if answer.get("facts") else None
-    return Disk(place, label, answer["findings"], answer["opened"], owner, facts, digests=digests)
+    missing = answer.get("log_missing", False)
+    return Disk(place, label, answer["findings"], answer["opened"], owner, facts, digests=digests, log_missing=missing)
 
 
 def survey(places: Sequence[Path]) -> list[Disk]:

@@ -87,10 +87,11 @@ def _copies(owned: Owned) -> Iterator[Finding]:
             for old, new in ((original, disk), (disk, original)):
                 if _is_newer(new, old) and new.label in suspects:
                     suspects = (old.label,) if len(suspects) > 1 else (old.label, new.label)
-                    advice = (
-                        f"Never run both: the peer would vote twice. {new.label} is the newer one. Move {old.label} "
-                        f"elsewhere, and {new.label} to {old.place.with_name(owner.name)}."
-                    )
+                    advice = f"Never run both: the peer would vote twice. {new.label} is the newer one. "
+                    if new.place.name == owner.name:  # it may be where it belongs
+                        advice += f"Run only that one, and keep {old.label} out of the cluster's directory."
+                    else:
+                        advice += f"Move {old.label} elsewhere, and {new.label} to {old.place.with_name(owner.name)}."
             yield Finding("fault", "copy", TOGETHER, text, suspects, (), BY_HAND, advice)
 
 

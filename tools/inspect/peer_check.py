@@ -22,7 +22,7 @@ EVIDENCE_MAX = 10
 
 
 def damage(disk: Disk, group: Group | None, whole: bool) -> Iterator[Finding]:
-    """What `verify` has found in one directory, as one finding with its cause. `whole`: the whole cluster was given."""
+    """What `verify` has found in one directory, as one finding with its cause. `whole`: it is in a whole cluster."""
     place, found = str(disk.place), disk.damage
     yield from (Finding("note", "needs-snapshot", place, text) for text in disk.problems if text not in found)
     if not found:
@@ -46,7 +46,7 @@ def _gone(disk: Disk) -> list[str]:
     is_peer = kinds or (split_name(disk.place.name) and is_folder(disk.place))
     if disk.opened or not is_peer or not all(os.access(disk.place / kind, os.X_OK) for kind in (".", *kinds)):
         return []
-    needed = {*kinds, "state", *(["log"] if "log/ is missing" in disk.problems[0] or not kinds else [])}
+    needed = {*kinds, "state", *(["log"] if disk.log_missing or not kinds else [])}
     return sorted(kind for kind in needed if not (disk.place / kind / DATA_FILE).is_file())
 
 
@@ -65,6 +65,13 @@ def _cause(text: str, gone: list[str]) -> tuple[str, str]:
 
 def _advice(disk: Disk, group: Group | None, kind: str, whole: bool) -> str:
     repair = f"`shardkv inspect repair {quote(str(disk.place))} NEW` copies what is readable."
+    named = split_name(by_its_name(disk.place).name) is not None
+    if group is None and whole and not named:
+        return "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
+    if is_folder(disk.place / "state") and not is_folder(disk.place / "log"):
+        repair = f"`shardkv inspect scan {quote(str(disk.place))}` shows the keys that are readable."
+        if not disk.log_missing and (disk.owner is not None or not named):  # a folder or a kvsrv
+            return f"No other disk has this data. Keep a copy. Restore a backup, or see what is left: {repair}"
     if group is None and whole:
         return f"No peer of its group can be read. Keep copies. Restore a backup, or see what is left: {repair}"
     if group is None or (len(group.disks) == 1 and group.size != 1 and not whole):

@@ -70,7 +70,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     end = fork_server().start(start, out, complaints_to, environment={**child_environment(), "TMPDIR": folder})
     os.close(out)
     os.close(complaints_to)
-    whole = True
+    whole, cut_off = True, ""
     try:
         for line in said:
             whole = line.endswith("\n")
@@ -81,6 +81,7 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
                 raise Unreadable(places[0], answer["error"], answer["exit"])
             if warning := answer.pop("warning", ""):
                 warn(warning)
+            cut_off = answer.pop("cut_off", cut_off)
             yield answer
     finally:
         said.close()
@@ -95,6 +96,8 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
         raise Unreadable(places[0], f"reading it killed the reader with {signal.Signals(-code).name}: it is damaged")
     if code not in (0, UNREACHABLE) or not whole:
         raise Unreadable(places[0], f"reading it failed: {complaints[-1] if complaints else f'exit code {code}'}")
+    if cut_off:
+        raise Unreadable(places[0], cut_off)
 
 
 def _starts(place: str | Path) -> list[object]:

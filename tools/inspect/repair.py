@@ -122,7 +122,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
     only with `unsafe`; then there is no `new`."""
     paths = environments(directory)
     if "log" not in paths:
-        raise CannotOpen(f"{directory} belongs to a kvsrv, which has no group to get its data from: restore a copy")
+        raise CannotOpen(f"{directory} has no log, and so no group to get its data from: restore a copy")
     if any(has_owner(path) for path in paths.values()):
         raise CannotOpen(f"{directory} is in use: stop its peer first")
     must_be_new(new)

@@ -5,7 +5,7 @@
 OPTIONS is a JSON object. The process calls the function of the verb with the places as paths and the options as
 keywords. The function returns an object or yields several, and each becomes a line of JSON on standard output. To add
 a verb, write its function and give it a line in `VERBS`. An object may have the key `warning`: a line for people, which
-says what the answer lacks.
+says what the answer lacks. The key `cut_off` has such a line too, and makes it an error after the last object.
 
 If the function raises, the last line is {error, exit}: `exit` is 3 if there is nothing to read, 1 if the contents are
 wrong. A damaged file may also kill the process: `reader`, which starts it, expects that.

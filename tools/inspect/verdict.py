@@ -51,8 +51,10 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
         if between and any(disk.facts and disk.facts.running for disk in disks):
             read_again(disks)
             between = list(_between(members, known))
-    whole = any(folder.whole for folder in scope.folders)
-    found = [one for disk in disks for one in peer_check.damage(disk, _group_of(disk, members), whole)]
+    whole = {folder.path for folder in scope.folders if folder.whole}
+    found: list[Finding] = []
+    for disk in disks:
+        found += peer_check.damage(disk, _group_of(disk, members), disk.place.parent in whole)
     found += [*members.findings, *absent(disks, scope, members.groups, known), *between]
     found += _own_logs(disks, members.groups.values(), words, between)
     for group in members.groups.values():

@@ -36,6 +36,7 @@ from shardkv.store.directory import has_owner
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.records import OVERHEAD_BYTES, PROGRESS_RECORDS, prefix_stop
 from shardkv.tools.inspect.directory import (
+    LogMissing,
     NotThere,
     OpenPeer,
     View,
@@ -62,7 +63,7 @@ was writing is not."""
 @dataclass
 class VerifyReport:
     """What is wrong with a directory. `opened` is false if there is nothing to read, or only the format of another
-    version.
+    version. `log_missing`: the reason is that log/ is gone.
 
     `owner` is [cluster, group, peer, incarnation], and None if the directory could not be read that far. `digests`
     are those of the entries from index `first` on. If `first` is None, they continue those that were told before.
@@ -74,6 +75,7 @@ class VerifyReport:
     first: int | None = None
     digests: bytes = b""
     facts: Row | None = None
+    log_missing: bool = False
 
 
 Compared = bool | Literal["all", "alone"]
@@ -118,7 +120,8 @@ def verify_peer(
                 break
         return report
     except (StoreError, CodecError) as error:
-        return VerifyReport([str(error)], opened=not isinstance(error, NotThere | FormatMismatch))
+        opened = not isinstance(error, NotThere | FormatMismatch)
+        return VerifyReport([str(error)], opened, log_missing=isinstance(error, LogMissing))
 
 
 def _check(directory: Path, tell: Callable[[Row], object], compared: Compared) -> tuple[VerifyReport, bool]:

@@ -65,6 +65,12 @@ def shown(data: bytes, longest: int = 64) -> str:
     return text if len(data) <= longest else f"{text}... ({len(data)} bytes)"
 
 
+def has_no_log(directory: str, cluster: bytes) -> str:
+    """Why a store never had a log. A folder belongs to no cluster."""
+    what = "belongs to a kvsrv" if any(cluster) else "is a folder of `shardkv.open`"
+    return f"{directory} {what}, which has no log"
+
+
 def is_text(data: bytes) -> bool:
     """Whether `shown` shows these bytes as text."""
     return shown(data, len(data)).encode() == data

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import shardkv
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_entries
 from shardkv.store import directory as files
 from shardkv.store.engine import CannotOpen, StoreError
@@ -287,3 +288,19 @@ def test_a_log_that_ends_inside_a_long_entry_shows_the_others(peer):
     assert [json.loads(line)["index"] for line in out.splitlines()] == [*range(1, LAST + 1), LAST + 2]
     assert code == 1 and "cut off" in errors
     assert "cut off" in run("verify", peer)[1]
+    code, out, errors = run("log", peer, "--json", "--to", LAST)  # all that it shows is whole
+    assert (code, len(out.splitlines()), len(errors.splitlines())) == (1, LAST, 1) and "cut off" in errors
+
+
+def test_an_answer_from_a_state_that_is_cut_off_is_no_success(tmp_path):
+    with shardkv.open_sync(tmp_path / "folder") as kv:
+        for _ in range(12):  # free pages in front, for the small ones of the last commit
+            kv.put("key", b"value")
+        kv.put("long", b"tail" * 25_000)
+        for _ in range(6):
+            kv.put("key", b"value")
+    file = tmp_path / "folder/state/data.mdb"
+    os.truncate(file, file.read_bytes().rindex(b"tail") - 5 * PAGE)
+    for words in (["get", "key"], ["scan", "--prefix", "key"], ["sessions"]):
+        code, out, errors = run(words[0], tmp_path / "folder", *words[1:], "--json")
+        assert code == 1 and out and "cut_off" not in out and "cut off" in errors, words

@@ -273,6 +273,22 @@ def test_of_two_copies_the_newer_one_is_kept(tmp_path: Path) -> None:
     assert "Move old elsewhere." in run(tmp_path)[1]
 
 
+def test_a_peer_is_not_to_be_moved_to_the_place_of_its_backup(tmp_path: Path) -> None:
+    write(tmp_path / "data", *(Made(peer, LOG, 9) for peer in range(3)))
+    backup = Made(1, LOG[:3], 4).write(tmp_path / "copies")
+    (copy,) = (found for found in judge([tmp_path / "data", backup]).findings if found.kind == "copy")
+    assert f"to {backup}" not in copy.advice and f"keep {backup} out of" in copy.advice
+
+
+@pytest.mark.parametrize("where", ["data/old", "copies/old"])
+def test_a_damaged_copy_is_no_reason_to_restore_a_backup(tmp_path: Path, where: str) -> None:
+    peers = write(tmp_path / "data", *(Made(peer, LOG, 9) for peer in range(3)))
+    shutil.copytree(peers[0], tmp_path / where)
+    (tmp_path / where / "log" / "data.mdb").write_bytes(b"")
+    (damaged,) = (found for found in judge([tmp_path / "data", tmp_path / where]).findings if found.kind == "damaged")
+    assert "Restore" not in damaged.advice and "No peer of its group" not in damaged.advice
+
+
 def test_who_gives_the_whole_cluster_is_not_sent_to_it(tmp_path: Path) -> None:
     peers = write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))
     for peer, words in zip(peers, ("peer replace", "no majority", "No peer of its group can be read"), strict=True):
@@ -317,6 +333,20 @@ def test_a_folder_is_fine(tmp_path: Path) -> None:
         kv.put("key", b"value")
     code, out, _ = run(tmp_path / "folder", "--html", tmp_path / "page.html")
     assert code == 0 and out.startswith("Fine") and "Fine" in Seen((tmp_path / "page.html").read_text()).words
+
+
+def test_a_folder_is_no_kvsrv_and_has_no_group(tmp_path: Path) -> None:
+    folder = tmp_path / "log" / " is missing"  # no word of a message decides
+    with shardkv.open_sync(folder) as kv:
+        kv.put("key", b"a value to damage")
+    for verb in ("log", "diff"):
+        assert "is a folder of `shardkv.open`, which has no log" in run(verb, folder)[2]
+    file = folder / "state" / "data.mdb"
+    for data in (file.read_bytes().replace(b"to damage", b"is broken"), b"", None):
+        file.unlink() if data is None else file.write_bytes(data)
+        (found,) = judge([folder]).findings
+        assert "inspect scan" in found.advice and not re.search("group|peer|repair", found.advice.split("`")[0])
+    assert found.cause.startswith("state/ was deleted")
 
 
 def test_a_word_is_a_command_before_it_is_a_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

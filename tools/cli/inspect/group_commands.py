@@ -26,7 +26,7 @@ from shardkv.tools.inspect.timeline import (
     read_traces,
 )
 from shardkv.tools.inspect.verdict import compare_group, judge
-from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
+from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys
 
 # --- diff ------------------------------------------------------------------------------------------------------------
@@ -79,7 +79,7 @@ def _logs(directories: Sequence[Path], gid: int | None) -> tuple[list[LogCopy], 
         answer = ask("sketch", place)
         head = next(answer)
         if gid in (None, head["gid"]) and head["store"] == "kvsrv":
-            warn(f"{head['directory']} belongs to a kvsrv, which has no log")
+            warn(has_no_log(head["directory"], bytes.fromhex(head["cluster"])))
         elif gid in (None, head["gid"]):
             logs.append((place, head, answer))
             if head["gid"] == logs[0][1]["gid"]:

@@ -15,7 +15,7 @@ from shardkv.config import MAX_SHARDS
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.failure import NEGATIVE, fail
+from shardkv.tools.failure import NEGATIVE, warn
 from shardkv.tools.inspect.beside import AtHand
 from shardkv.tools.inspect.key_history import KeyHistory, Question, key_history
 from shardkv.tools.inspect.reader import ask
@@ -70,10 +70,13 @@ def _asked(verb: str, directory: Path, shards: int | None, **options: Any) -> It
 
 def _show_all(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:
     """As `show`. Ends the program if the answer has left out damaged records."""
+    wrong = None
     for row in rows:
         show([row], as_json, text)
         if wrong := row.get("unreadable"):
-            fail(f"{counted(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}", NEGATIVE)
+            warn(f"{counted(len(wrong), 'damaged record')} left out, the first is a {wrong[0]}")
+    if wrong:  # only now: the end of the answer may name the cause
+        sys.exit(NEGATIVE)
 
 
 def at_line(row: Row) -> str:
