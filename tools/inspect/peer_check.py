@@ -146,6 +146,10 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
                 "fault", "rolled-back", group.place, text, tuple(evidence), tuple(evidence.values()), OLD_COPY, advice
             )
             return
+    if group.size and 2 * len(told) > group.size:  # they may have elected a leader before one of them was filled again
+        text = "most of its peers were started on old copies: no disk shows whether acknowledged writes were lost"
+        advice = "Compare the latest writes with what your clients know. Then move these peers' files out of logs/."
+        yield Finding("unchecked", "went-back", group.place, text, tuple(disk.label for disk, _ in told), advice=advice)
     for disk, said in told:
         last = said.relapses[-1]
         text = f"at {clock(last.time_ms)} it was started on an old copy: {last.text}"

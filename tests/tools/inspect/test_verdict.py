@@ -155,6 +155,14 @@ def test_a_group_that_ran_on_old_copies_stays_a_loss(tmp_path: Path, again: Any,
     assert ("it was started on an old copy" in run(tmp_path)[1]) == (apart_ms == 100)
 
 
+@pytest.mark.parametrize("old", [1, 2])
+def test_a_majority_that_ran_on_old_copies_is_not_called_fine(tmp_path: Path, old: int) -> None:
+    for peer in write(tmp_path, *(Made(peer, LOG, 9) for peer in range(3)))[:old]:
+        own_log(tmp_path, peer.name, start(0, 3), {"time": NOON_MS + 10, "event": "stopped"}, start(20, boot=3))
+    found = [one.severity for one in judge([tmp_path]).findings if one.kind == "went-back"]
+    assert found == (["unchecked", "note", "note"] if old == 2 else ["note"])
+
+
 # --- states ----------------------------------------------------------------------------------------------------------
 
 
