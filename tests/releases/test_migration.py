@@ -325,6 +325,7 @@ def test_too_many_shards_are_refused_with_the_way_out(cases):
 # --- data in other places --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_data_elsewhere_is_not_passed_over_and_gets_its_place_named(cases, capsys):
     folder, ssd = cases / "init", cases / "ssd"
     file, own = folder / "server-1-0.toml", folder / "server-1-0"

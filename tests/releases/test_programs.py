@@ -63,6 +63,7 @@ def counter(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_the_simulated_tests_of_the_first_release(counter: Path) -> None:
     said = python(f"{SIMULATED} -W error test_counter.py test_page_0.py test_page_1.py", counter)
     assert "6 passed in" in said

@@ -72,6 +72,7 @@ def test_a_flipped_bit_in_a_number_is_found(tmp_path: Path, commits: int) -> Non
     LmdbEngine.open(path, TABLES, STAMP).close()
 
 
+@pytest.mark.slow
 def test_a_file_that_cannot_be_walked_is_damage_and_nothing_else(tmp_path: Path) -> None:
     path = tmp_path / "state"
     LmdbEngine.create(path, TABLES, STAMP, lambda txn: None)

@@ -48,6 +48,7 @@ def test_each_command_has_a_run() -> None:
                 assert any(thing.startswith(start) for thing in LISTED), f"{name} needs a run in tests/surface/runs.py"
 
 
+@pytest.mark.slow
 def test_adding_keeps_every_line_and_is_refused_while_one_is_false(tmp_path: Path) -> None:
     file, kept = tmp_path / "surface.txt", ["# a head", "command shardkv get --json: flag", "json other part"]
     words = ("--part", "commands", "--file", str(file))

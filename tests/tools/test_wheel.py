@@ -71,6 +71,7 @@ for name, module in sorted(sys.modules.items()):
 """
 
 
+@pytest.mark.slow
 def test_no_module_is_loaded_under_two_names() -> None:
     """With the checkout on the path both names of its folders would be found."""
     env = {**os.environ, "PYTHONPATH": str(CHECKOUT)}
@@ -92,10 +93,12 @@ def lay_out(folder: Path, files: dict[str, str]) -> None:
         (folder / name).write_text(text)
 
 
+@pytest.mark.slow
 def test_the_wheel_adds_one_name(installed: Install) -> None:
     assert [name for name in installed.added if not name.endswith(".dist-info")] == ["shardkv"]
 
 
+@pytest.mark.slow
 def test_everything_names_the_same_version(installed: Install, tmp_path: Path) -> None:
     assert f"shardkv-{VERSION}.dist-info" in installed.added
     assert (
@@ -106,6 +109,7 @@ def test_everything_names_the_same_version(installed: Install, tmp_path: Path) -
         assert installed.run(*command, "--version", cwd=tmp_path).stdout == f"{VERSION} (pure Python)\n"
 
 
+@pytest.mark.slow
 def test_the_wheel_has_all_files_of_the_package_and_no_tests(installed: Install) -> None:
     (package,) = installed.folder.glob("lib/python*/site-packages/shardkv")
     found = {path.relative_to(package).as_posix() for path in package.rglob("*") if path.is_file()}
@@ -124,6 +128,7 @@ def test_a_project_may_have_modules_of_the_same_names(installed: Install, tmp_pa
     assert said == [], "the plugin is silent where no test uses it"
 
 
+@pytest.mark.slow
 def test_a_program_may_import_shardkv_and_then_start_pytest(installed: Install, tmp_path: Path) -> None:
     lay_out(tmp_path, {"test_one.py": "def test_one(): pass"})
     code = f"import shardkv, pytest; raise SystemExit(pytest.main(['-W', 'error', *{WITHOUT_HYPOTHESIS}]))"
@@ -166,12 +171,14 @@ def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_pat
     assert build(source, "wheel").stderr == "this source of shardkv is not whole: ctrler/__init__.py is missing\n"
 
 
+@pytest.mark.slow
 def test_a_typed_program_can_use_the_client(installed: Install, tmp_path: Path) -> None:
     lay_out(tmp_path, {"program.py": CLIENT, "wrong.py": CLIENT.replace("version: int", "version: str")})
     done = installed.mypy("program.py", "wrong.py", cwd=tmp_path)
     assert set(re.findall(r"^(\S+?):.*error: ", done.stdout, re.MULTILINE)) == {"wrong.py"}, done.stdout
 
 
+@pytest.mark.slow
 def test_the_wheel_has_the_template_of_the_pages(installed: Install, tmp_path: Path) -> None:
     code = "from shardkv.tools.page import Page; print(Page('my title', []).html())"
     done = installed.run("python", "-c", code, cwd=tmp_path)

@@ -104,6 +104,7 @@ def test_the_pytest_trio_test(tmp_path: Path) -> None:
     assert "1 passed" in run("-m", "pytest", "-p", "no:cacheprovider", "--basetemp", tmp_path / "data", "test_stock.py")
 
 
+@pytest.mark.slow
 def test_the_fastapi_application(cluster: Cluster) -> None:
     if missing := [name for name in ("fastapi", "uvicorn") if find_spec(name) is None]:
         pytest.skip(f"not installed: {', '.join(missing)}")

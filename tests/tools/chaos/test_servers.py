@@ -90,6 +90,7 @@ def played(folder: Path, system: type[System], **plan: object) -> ChaosOutcome:
     return trio.run(run_chaos, ChaosPlan(system=system, **options), folder)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_a_server_that_forgets_is_caught(tmp_path: Path) -> None:
     outcome = played(tmp_path, Forgets, faults="kill-one")

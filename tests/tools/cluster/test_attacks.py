@@ -85,6 +85,7 @@ async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) 
                     assert refused is (role < needed), (name, role, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["kvraft", "kvsrv"])
 async def test_no_method_shows_the_records_of_the_controllers(tmp_path: Path, store: str) -> None:
     for_all = {Method.PEER_INFO, Method.PEER_STATUS}

@@ -392,6 +392,7 @@ async def test_a_kvsrv_killed_at_every_place(tmp_path: Path, monkeypatch: pytest
         assert 1 in (await it.ctl.query(deadline_s=30)).groups
 
 
+@pytest.mark.slow
 async def test_what_is_armed_acts_as_it_says(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with bench(tmp_path / "c", Layout(ctrl_peers=1, groups=1, replicas=1), monkeypatch) as it:
         name, address = "server-1-0", it.cluster.address("server-1-0")

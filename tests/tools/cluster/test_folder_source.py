@@ -171,6 +171,7 @@ def test_a_command_runs_alone_and_gets_a_greater_token_each_time(copied: Copied)
     assert code == 7 and int(said) > token
 
 
+@pytest.mark.slow
 def test_a_command_ends_with_its_lock_and_so_does_what_it_has_started(copied: Copied) -> None:
     process = locked(copied, "sleep 600 & trap '' TERM; echo begun; wait; wait; sleep 600", "--ttl", "3")
     assert process.stdout is not None and process.stdout.readline() == "begun\n"

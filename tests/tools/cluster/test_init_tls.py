@@ -54,6 +54,7 @@ def tls_version(port: int, highest: ssl.TLSVersion) -> str | None:
         return stream.version()
 
 
+@pytest.mark.slow
 def test_a_cluster_with_tls_makes_tokens_for_tls_and_takes_nothing_less(tmp_path: Path) -> None:
     with controller(tmp_path, "--tls") as port:
         token = command("token", "add", "ops", "--role", "admin", "--dir", tmp_path, "--deadline", "60").stdout
@@ -134,6 +135,7 @@ def test_init_overwrites_no_key(tmp_path: Path) -> None:
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
 
 
+@pytest.mark.slow
 def test_an_insecure_cluster_makes_insecure_tokens(tmp_path: Path) -> None:
     with controller(tmp_path, "--insecure"):
         assert command("token", "add", "shop", "--dir", tmp_path, "--deadline", "60").stdout.startswith("insecure:")

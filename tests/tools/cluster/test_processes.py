@@ -247,6 +247,7 @@ async def test_an_interrupted_demo_leaves_nothing(tmp_path: Path, number: int) -
     assert demo.returncode == 130 and not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 async def test_a_join_names_the_group_that_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.cli.ctrl.SILENT_S", 0.2)
     words = ("ctrl", "join", "2", "--address", "127.0.0.1:1", "--deadline", "2.5", "--dir", str(tmp_path / "c"))

@@ -205,6 +205,7 @@ def test_garbage_closes_its_connection(target: Target) -> None:
         target.logs(reason)
 
 
+@pytest.mark.slow
 def test_loris_does_not_prolong_a_handshake_by_single_bytes(target: Target) -> None:
     lines = [target.connect() for _ in EVERYBODY]
     for role, line in zip(EVERYBODY, lines, strict=True):

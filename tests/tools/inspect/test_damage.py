@@ -86,6 +86,7 @@ DAMAGES: list[Damage] = [
 ]
 
 
+@pytest.mark.slow
 def test_damaged_files_are_never_fine_and_never_fatal(
     cluster_directory: Path, tmp_path: Path, damaged_files: int
 ) -> None:
@@ -135,6 +136,7 @@ COMMANDS: list[list[str]] = [
 """DIR is damaged, OTHER a whole peer of its group, NEW a name that nothing has."""
 
 
+@pytest.mark.slow
 def test_every_command_on_a_damaged_peer_ends_in_at_most_one_line(
     cluster_directory: Path, tmp_path: Path, damaged_files: int
 ) -> None:

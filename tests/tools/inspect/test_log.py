@@ -182,6 +182,7 @@ def test_a_condition_that_is_none_is_a_usage_error(peer: Path, options: list[str
     assert CliRunner().invoke(inspect, ["log", str(peer), *options]).exit_code == 2
 
 
+@pytest.mark.slow
 def test_a_long_log_is_read_by_several_and_told_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     last = 5 * BLOCK + 3
     peer = Made(0, [made(index) for index in range(2, last + 1)], commit=last).write(tmp_path)

@@ -22,6 +22,7 @@ def state(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
+@pytest.mark.slow
 def test_a_reader_that_is_killed_in_the_middle_of_a_word_is_told_in_one_line(tmp_path: Path) -> None:
     make_long_log(tmp_path / "peer", 60_000)
     before = youngest(os.getpid())

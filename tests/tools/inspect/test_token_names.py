@@ -47,6 +47,7 @@ async def until_accepted(folder, token):
                 await trio.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 def test_each_way_to_write_is_named_and_no_token_is_stored(tmp_path, monkeypatch):
     monkeypatch.delenv("SHARDKV_TOKEN")

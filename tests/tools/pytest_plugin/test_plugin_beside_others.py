@@ -131,6 +131,7 @@ def test_it(request, shardkv_sim, shardkv_seed):
 }
 
 
+@pytest.mark.slow
 def test_names_that_are_free_stay_ours(project: Project) -> None:
     """Their values are not taken for paths, and the command that repeats a failure has the names that work."""
     project.write(FREE_NAMES)
@@ -281,6 +282,7 @@ def test_simulated_tests_run_and_leave_nothing_behind(project: Project) -> None:
     assert "pytest test_it.py::test_fails --sim-seed 1\n" in said and "pytest test_fails_seed_1.py\n" in said
 
 
+@pytest.mark.slow
 def test_tests_that_stay_here_run_beside_those_on_an_executor(project: Project) -> None:
     project.write(
         {
@@ -321,6 +323,7 @@ async def test_ours(world):
 """
 
 
+@pytest.mark.slow
 def test_a_trio_with_other_private_names_fails_only_simulated_tests(today: Project) -> None:
     today.write({"test_it.py": OTHER_TRIO})
     said = today.pytest("")

@@ -48,6 +48,7 @@ def nobody_runs(folder: Path) -> int:
     return len(files)
 
 
+@pytest.mark.slow
 def test_it_is_not_the_checkout_that_is_tested(installed: Install, tmp_path: Path) -> None:
     program = (
         "import sys, shardkv.tools.pytest_plugin as plugin; print(plugin.__file__);"

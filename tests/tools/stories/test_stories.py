@@ -47,6 +47,7 @@ def test_a_lost_vote_makes_two_leaders_of_one_term_and_two_committed_entries_of_
     assert len(twice) > len(set(twice)), leaders
 
 
+@pytest.mark.slow
 def test_a_full_disk_refuses_puts_and_takes_deletes(stories: Path) -> None:
     folder = stories / "full-disk"
     assert findings(everybody(folder)) == {}
@@ -54,6 +55,7 @@ def test_a_full_disk_refuses_puts_and_takes_deletes(stories: Path) -> None:
     assert any(key.startswith("evening") for key in written) and not any(key.startswith("refused") for key in written)
 
 
+@pytest.mark.slow
 def test_a_partitioned_leader_keeps_entries_that_nobody_else_has(stories: Path) -> None:
     folder = stories / "partitioned-leader"
     assert findings(everybody(folder)) == {}, "an uncommitted tail is no fault"
@@ -84,6 +86,7 @@ def test_the_same_story_is_told_each_time(stories: Path, tmp_path: Path) -> None
         assert entries(peer) == entries(stories / "lost-vote" / peer.name)
 
 
+@pytest.mark.slow
 def test_a_record_that_is_not_there_is_not_flipped(stories: Path) -> None:
     with pytest.raises(LookupError, match="0 times"):
         flip_bit(stories / "full-disk" / "server-1-0" / "log", "entries", b"no such key", b"payload")
