@@ -50,7 +50,10 @@ class EntryKind(IntEnum):
 FIRST_LEVEL = 1
 """The level of version 0.1.0."""
 
-LEVEL = 3
+OPERATIONS_LEVEL = 4
+"""From this level on, groups change their members, and shards and controllers can be restored."""
+
+LEVEL = 4
 """The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
 
 

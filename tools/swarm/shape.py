@@ -222,7 +222,7 @@ def draw(seed: int) -> Shape:
         liar=of("liar").choice((Role.NOBODY, Role.NOBODY, Role.READ, Role.WRITE)),
         wrong_addresses=of("wrong addresses").random() < 0.25,
         upgrade=service and of("upgrade").random() < 0.6,
-        old_level=of("old level").randrange(FIRST_LEVEL, LEVEL),
+        old_level=of("old level").choice((FIRST_LEVEL, of("later level").randrange(FIRST_LEVEL + 1, LEVEL))),
         tcp=of("tcp").random() < 0.03,
         net=_net(of),
         disk=disk,
