@@ -15,7 +15,7 @@ SECTIONS = {
     "Run a cluster": {
         "up": ("cluster:up", "Start a cluster on this machine, or its dead peers."),
         "down": ("cluster:down", "Stop all peers of the cluster."),
-        "status": ("cluster:status", "Show the state of every peer."),
+        "status": ("status:status", "Show the state of every peer."),
         "top": ("top:top", "Show the running cluster as a dashboard."),
         "peer": ("cluster:peer", "Kill, stop, start, pause, resume or replace one peer."),
         "group": ("cluster:group", "Add or remove a shard group."),

@@ -15,9 +15,9 @@ from click.testing import CliRunner, Result
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.status import WRITES_LOST
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.tools.cli.cluster import _lines
 from shardkv.tools.cli.common import one_line_errors, printable, text_fields
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cli.status import _lines
 from shardkv.tools.cluster.peer_calls import group_leaders
 from shardkv.tools.cluster.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
@@ -340,7 +340,7 @@ def test_a_status_fits_80_columns_and_says_what_is_wrong() -> None:
 @pytest.mark.parametrize(("health", "code"), [("ok", 0), ("recovering to 3:17", 0), (f"{WRITES_LOST}: two leaders", 1)])
 def test_a_status_fails_if_writes_may_be_lost(monkeypatch: pytest.MonkeyPatch, health: str, code: int) -> None:
     rows = [row(0, 0, "leader"), row(0, 1, "follower"), row(0, 2, "follower") | {"health": health}]
-    monkeypatch.setattr("shardkv.tools.cli.cluster._do", lambda folder, work: rows)
+    monkeypatch.setattr("shardkv.tools.cli.status.run", lambda work: rows)
     result = call("status")
     assert result.exit_code == code and "3 of 3 peers answer" in result.output
 
