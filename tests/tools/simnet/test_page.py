@@ -1,4 +1,4 @@
-"""docs/simulated-network.md: a reader's files and commands, in the order of the page, and what the commands say."""
+"""docs/simulated-network.md and simulated-disks.md: a reader's files and commands in their order, and what they say."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ import pytest
 from shardkv.tools.simnet.faults import FAULTS
 from tests.tools.simnet.test_fixture import run_pytest
 
-PAGE = (Path(__file__).parents[3] / "docs/simulated-network.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).parents[3] / "docs"
+PAGE = "".join((DOCS / f"simulated-{name}.md").read_text(encoding="utf-8") for name in ("network", "disks"))
 STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
