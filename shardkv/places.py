@@ -8,6 +8,7 @@
     server-1-0/               the data of this peer, unless its settings name another directory
     logs/server-1-0.jsonl     its events since it was created
     run/server-1-0.pid        locked by its process (`shardkv.tools.cluster.processes`)
+    .gitignore                keeps all these out of git
     lock                      locked by the command that starts or stops something
 
 Clients, peers and commands all import this module, so it must stay cheap.
@@ -16,6 +17,9 @@ Clients, peers and commands all import this module, so it must stay cheap.
 from __future__ import annotations
 
 from pathlib import Path
+
+from shardkv.raftlog.net.address import address_list
+from shardkv.user_files import read_toml
 
 DEFAULT_FOLDER = "shardkv-data"
 """The cluster's directory, if nobody names one."""
@@ -69,10 +73,12 @@ def peer_directories(folder: Path) -> list[Path]:
 def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
     """All that a client needs of the manifest: the addresses of the controllers, and the cluster's id. Other keys are not
     checked, so a client can also use the directory of a later release. Raises `ValueError`."""
-    import tomllib
-
     try:
-        found = tomllib.loads((folder / MANIFEST_FILE).read_text(encoding="utf-8"))
-        return tuple(found["groups"]["0"]["addresses"]), bytes.fromhex(found["cluster"])
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        match read_toml(folder / MANIFEST_FILE):
+            case {"cluster": str(cluster), "groups": {"0": {"addresses": listed}}}:
+                return address_list(listed), bytes.fromhex(cluster)
+        raise ValueError("`cluster` or `groups.0.addresses` is missing")
+    except OSError as error:
         raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error
+    except ValueError as error:
+        raise ValueError(f"{folder / MANIFEST_FILE}: {error}") from error

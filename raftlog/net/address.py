@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterable, Mapping
 
 Address = tuple[str, int]
 
@@ -25,6 +26,20 @@ def address_text(address: Address) -> str:
     """The inverse of `parse_address`."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def address_list(given: object) -> tuple[str, ...]:
+    """The addresses that somebody has typed: a text with commas between them, or a list of such texts. Spaces around an
+    address and a comma at the end do not count. Raises `ValueError`, also if there is none."""
+    texts = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
+    found: list[str] = []
+    for text in texts:
+        if not isinstance(text, str):
+            raise ValueError(f"{text!r:.80} is not host:port")
+        found += [address_text(parse_address(part.strip())) for part in text.strip().removesuffix(",").split(",")]
+    if not found:
+        raise ValueError("there must be at least one host:port")
+    return tuple(found)
 
 
 def is_loopback(host: str) -> bool:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, PEER_PATTERN
+from shardkv.user_files import read_toml
 
 WORK = "upgrade.unfinished"
 """A folder in the cluster's directory, from the beginning of a migration to its end."""
@@ -78,11 +79,9 @@ def refuse_old_peer(directory: Path) -> None:
 
 def needs_migration(folder: Path) -> bool:
     """Whether a cluster's directory has settings or data of the first release, or a migration that is not finished."""
-    import tomllib
-
     for path in (folder / MANIFEST_FILE, *folder.glob(f"{PEER_PATTERN}.toml")):
         with suppress(OSError, ValueError):
-            if is_old_settings(tomllib.loads(path.read_text(encoding="utf-8"))):
+            if is_old_settings(read_toml(path)):
                 return True
     peers = (path for path in folder.glob(PEER_PATTERN) if not path.suffix)
     return (folder / WORK).exists() or any(map(is_old_peer, peers))

@@ -1,6 +1,7 @@
 """Clusters of real processes: their files, their peers, and calls about them.
 
-toml_file, settings       the settings files of peers and clusters
+toml_file, toml_edit      read, write and change TOML files
+claim, settings           the directory of a cluster, and the settings files of peers and clusters
 fork_server, processes    start peers, find them again, send them signals
 peer_calls                calls about peers: their state, the leader of a group
 folder_source             fill a new cluster with the keys of a folder

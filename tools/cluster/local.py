@@ -1,5 +1,5 @@
 """A whole cluster on this machine, in one directory: `LocalCluster`. `shardkv.places` lists its files.
-Every `up` writes the settings of the peers again.
+Every `up` brings the settings of the peers up to date.
 
 **The rule**: everything can be repeated. If a method is cancelled, or the process is killed, the cluster stays as it
 is at that moment; call the method again. (A cancelled `up` first ends the peers that it started.) Methods that start
@@ -26,12 +26,13 @@ import trio
 
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.places import LOCK_FILE, PEER_PREFIX, settings_file, split_name
+from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
+from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.peer_calls import (
     PeerRow,
@@ -65,6 +66,7 @@ from shardkv.tools.cluster.settings import (
     read_manifest,
     write_manifest,
 )
+from shardkv.tools.failure import warn
 from shardkv.tools.legacy.names import with_old_members
 
 if TYPE_CHECKING:
@@ -227,6 +229,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         With `there`, the cluster must exist; otherwise `SettingsError` is raised, and nothing is created."""
         if there:
             need_manifest(self.folder)
+        elif not (self.folder / MANIFEST_FILE).exists():
+            refuse_other_data(self.folder)
         self.folder.mkdir(parents=True, exist_ok=True)
         try:
             lock = take_lock(self.folder / LOCK_FILE)
@@ -245,8 +249,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         manifest = read_manifest(self.folder)
         new = manifest is None
         if manifest is None:
-            manifest = self._plan(layout)
-            write_manifest(self.folder, manifest)
+            write_manifest(self.folder, self._plan(layout))
+            manifest = self.manifest  # with the tokens that were there, if an earlier try was killed
             sync_directory(self.folder.parent)
         elif layout.redis not in (0, manifest.redis):
             if self.running():
@@ -264,7 +268,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             sync_directory(self.folder)
             write_manifest(self.folder, manifest)
         for gid in manifest.groups:
-            manifest.write_settings(self.folder, gid, self.routes)
+            for line in manifest.write_settings(self.folder, gid, self.routes, ("redis",) if layout.redis else ()):
+                warn(line)
+        ignore_in_git(self.folder, quietly=True)  # earlier releases did not
         return manifest
 
     def _check_source(self, manifest: Manifest, layout: Layout) -> None:

@@ -16,12 +16,13 @@ its old or its new form, or nothing exists at all.
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
+from typing import Any
 
 from shardkv.peer.first_format import WORK, is_old_peer, is_old_settings, way_on
 from shardkv.peer.settings import PeerSettings
@@ -29,12 +30,17 @@ from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TO
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.toml_edit import TomlEdit
 from shardkv.tools.cluster.toml_file import (
     SettingsError,
     TomlTable,
+    reading,
     toml_text,
     write_durably,
 )
+from shardkv.tools.failure import warn
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
 
 FORMAT = 1
 """Of `cluster.toml`, and of a peer's file without a level."""
@@ -48,6 +54,11 @@ MAX_EXPORTS = 10_000
 MAX_PORT = 65_535
 MAX_INCARNATION = (1 << 63) - 1
 """The largest integer of TOML."""
+
+FOLLOWS = "kept up to date by shardkv; remove this comment to set your own"
+"""The comment on those of `OPTIONAL_KEYS` that `up` has written."""
+OPTIONAL_KEYS = ("cert", "key", "ca", "lease_reads", "keep_exports", "redis", "routes")
+"""What `up` writes into a peer's file, unless the operator has written something else."""
 
 
 # --- the file of a peer ----------------------------------------------------------------------------------------------
@@ -84,7 +95,7 @@ def read_settings(path: Path) -> PeerSettings:
         cluster=cluster,
         gid=gid,
         peer=peer,
-        directory=(path.parent / found.text("data")).resolve(),
+        directory=Path(os.path.realpath(found.place("data"))),
         listen=found.address("listen") if "listen" in found else peers[peer],
         peers=peers,
         incarnations=incarnations,
@@ -124,6 +135,8 @@ def _limits(found: TomlTable) -> dict[str, int]:
 def _check(settings: PeerSettings, found: TomlTable) -> None:
     """Raises `SettingsError` if the settings do not fit together."""
     host = settings.listen[0]
+    if "level" in found and found.values["format"] < LEVEL_FORMAT:
+        raise found.wrong("level", f"a file with a level must have `format = {LEVEL_FORMAT}`")
     if settings.cert is None and (settings.key or settings.ca):
         raise found.wrong("cert", "is missing: `key` and `ca` need it")
     if settings.cert is None and settings.encrypt is not False and not is_loopback(host):
@@ -139,47 +152,99 @@ def _check(settings: PeerSettings, found: TomlTable) -> None:
 
 def settings_text(settings: PeerSettings, base: Path) -> str:
     """The text of a peer's file that will be stored in the folder `base`."""
+    return toml_text(_values(settings, base))
+
+
+def _values(settings: PeerSettings, base: Path) -> dict[str, Any]:
     assert settings.secret is not None, "a file always has a secret"
     own = settings.peers[settings.peer]
     tls = {"cert": settings.cert, "key": settings.key, "ca": settings.ca}
-    return toml_text(
-        {
-            **(
-                {"format": FORMAT}
-                if settings.level == FIRST_LEVEL
-                else {"format": LEVEL_FORMAT, "level": settings.level}
-            ),
-            "cluster": settings.cluster.hex(),
-            "secret": settings.secret.text,
-            "admin": settings.admin.hex(),
-            "gid": settings.gid,
-            "peer": settings.peer,
-            "data": _under(settings.directory, base),
-            **({} if settings.listen == own else {"listen": address_text(settings.listen)}),
-            "controllers": list(settings.controllers),
-            "store": settings.store,
-            "shards": settings.shards,
-            **{name: _under(file, base) for name, file in tls.items() if file is not None},
-            **({"lease_reads": True} if settings.lease_reads else {}),
-            **({"keep_exports": settings.keep_exports} if settings.keep_exports else {}),
-            **({} if settings.metrics is None else {"metrics": address_text(settings.metrics)}),
-            **({} if settings.redis is None else {"redis": address_text(settings.redis)}),
-            **({"limits": dict(settings.limits)} if settings.limits else {}),
-            **({"routes": dict(sorted(settings.routes.items()))} if settings.routes else {}),
-            "peers": {
-                str(number): {"address": address_text(address), "incarnation": settings.incarnations[number]}
-                for number, address in sorted(settings.peers.items())
-            },
-        }
-    )
+    return {
+        **({"format": FORMAT} if settings.level == FIRST_LEVEL else {"format": LEVEL_FORMAT, "level": settings.level}),
+        "cluster": settings.cluster.hex(),
+        "secret": settings.secret.text,
+        "admin": settings.admin.hex(),
+        "gid": settings.gid,
+        "peer": settings.peer,
+        "data": _under(settings.directory, base),
+        **({} if settings.listen == own else {"listen": address_text(settings.listen)}),
+        "controllers": list(settings.controllers),
+        "store": settings.store,
+        "shards": settings.shards,
+        **{name: _under(file, base) for name, file in tls.items() if file is not None},
+        **({"lease_reads": True} if settings.lease_reads else {}),
+        **({"keep_exports": settings.keep_exports} if settings.keep_exports else {}),
+        **({} if settings.metrics is None else {"metrics": address_text(settings.metrics)}),
+        **({} if settings.redis is None else {"redis": address_text(settings.redis)}),
+        **({"limits": dict(settings.limits)} if settings.limits else {}),
+        **({"routes": dict(sorted(settings.routes.items()))} if settings.routes else {}),
+        "peers": {
+            str(number): {"address": address_text(address), "incarnation": settings.incarnations[number]}
+            for number, address in sorted(settings.peers.items())
+        },
+    }
 
 
 def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> None:
-    """Write a peer's file into `folder`, durably, unless it is there as it should be. Only its owner may read it: it has
-    the cluster's secret. `base` is the folder in which the file will be used."""
-    path, text = settings_file(folder, settings.name), settings_text(settings, base)
-    if not path.exists() or path.read_bytes() != text.encode():
-        write_durably(path, text, secret=True)
+    """Write a peer's file into `folder`, durably. Of a file that is there, only the values that differ are changed. Only its
+    owner may read it: it has the cluster's secret. `base` is the folder in which the file will be used. Raises
+    `SettingsError` if the file that is there has a mistake."""
+    path = settings_file(folder, settings.name)
+    if not path.exists():
+        write_durably(path, settings_text(settings, base), secret=True)
+        return
+    old = read_settings(path)
+    if old.directory == settings.directory.resolve():  # by whatever link
+        old = replace(old, directory=settings.directory)
+    before, after = _values(old, base), _values(settings, base)
+    file = TomlEdit(path)
+    for key in {**before, **after}:
+        if before.get(key) != after.get(key):
+            file.set(key, after.get(key))
+    file.save(secret=True)
+
+
+def _follow_manifest(path: Path, settings: PeerSettings, overrule: Container[str], *, local: bool) -> list[str]:
+    """Bring a peer's file up to date with `settings`, which come from the manifest. See `Manifest.write_settings`."""
+    base = path.parent.resolve()
+    wanted = _values(settings, base)
+    is_new = not path.exists()
+    before = wanted if is_new else _values(_same_peer(path, settings, local=local), base)
+    file, replaced = TomlEdit(path, wanted), []
+    for key in dict.fromkeys((*wanted, *OPTIONAL_KEYS)):
+        there, value = file.values.get(key), wanted.get(key)
+        if key in ("data", "level") or (key == "format" and file.values[key] >= wanted[key]) or there is value is None:
+            continue
+        differs = before.get(key) != value
+        if key in OPTIONAL_KEYS:
+            is_own = there is not None and key not in overrule and file.comment(key) != FOLLOWS
+            if is_own and (differs or value is None or file.comment(key)):
+                continue
+            file.set(key, value, FOLLOWS if local else "")
+        elif differs:
+            file.set(key, value)
+        if differs and there is not None and key not in overrule and key not in ("format", "routes"):
+            was = "" if key in ("secret", "admin", "peers") else f" (it was {json.dumps(there)})"
+            replaced.append(f"{path}: `{key}` is set from the cluster's files{was}: to change it, edit those")
+    file.save(secret=True)
+    return replaced
+
+
+def _same_peer(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
+    """What is in the file now. Raises `SettingsError` unless it is understood, and is that of this peer."""
+    way_out = "correct the file, or remove it to get a new one"
+    try:
+        old = read_settings(path)
+    except SettingsError as error:
+        raise SettingsError(f"{error}; {way_out}") from error
+    if (old.cluster, old.name) != (settings.cluster, settings.name):
+        whose = old.name if old.cluster == settings.cluster else "another cluster"
+        raise SettingsError(f"{path}: this is a file of {whose}; {way_out}")
+    if local and old.directory != Path(os.path.realpath(settings.directory)):
+        raise SettingsError(
+            f'{path}: data: must be "{settings.name}" for `shardkv up`; make {settings.directory} a link to {old.directory}'
+        )
+    return old
 
 
 def _under(path: Path, base: Path) -> str:
@@ -195,18 +260,29 @@ def new_token(encrypt: bool | None = None) -> Token:
     return Token(secrets.token_bytes(TOKEN_BYTES), encrypt)
 
 
-def operators_token() -> Token:
-    """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none."""
+def _variables_token() -> Token | None:
     try:
-        return Token.parse(text) if (text := os.environ.get("SHARDKV_TOKEN")) else new_token()
+        return Token.parse(text) if (text := os.environ.get("SHARDKV_TOKEN")) else None
     except ValueError as error:
         raise SettingsError(f"SHARDKV_TOKEN: {error}") from None
+
+
+def operators_token() -> Token:
+    """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none."""
+    return _variables_token() or new_token()
+
+
+_shared: set[bytes] = set()
+"""The tokens that this process has put into SHARDKV_TOKEN itself."""
 
 
 def share_token() -> None:
     """Give all clusters that this process and its children make from now on the same operator's token, so that a client of
     them need not be told which one it is."""
-    os.environ.setdefault("SHARDKV_TOKEN", new_token().text)
+    if not os.environ.get("SHARDKV_TOKEN"):
+        token = new_token()
+        _shared.add(token.secret)
+        os.environ["SHARDKV_TOKEN"] = token.text
 
 
 @dataclass(frozen=True)
@@ -247,6 +323,8 @@ class Manifest:
     """What the peers prove to each other; None where only commands are run."""
     token: Token | None = field(default_factory=operators_token)
     """The operator's."""
+    token_is_own: bool = field(default=True, compare=False)
+    """False if this user has no `admin.token`. Then `token` is the one in SHARDKV_TOKEN, and is only for calls."""
 
     @property
     def controllers(self) -> tuple[str, ...]:
@@ -264,9 +342,10 @@ class Manifest:
 
     def settings(self, folder: Path, gid: int, peer: int) -> PeerSettings:
         """The settings of one peer, whose data is in `folder`. Raises `SettingsError` if a token is missing."""
-        if self.secret is None or self.token is None:
+        if self.secret is None or self.token is None or not self.token_is_own:
             missing = SECRET_FILE if self.secret is None else TOKEN_FILE
-            raise SettingsError(f"{folder / missing} is missing: put it back, the peers can't do without")
+            why = "cannot be read: run this as its owner" if (folder / missing).exists() else "is missing: put it back"
+            raise SettingsError(f"{folder / missing} {why}, the peers can't do without")
         group = self.groups[gid]
         peers = {number: parse_address(text) for number, text in enumerate(group.addresses)}
         cert, key = (_if_there(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
@@ -290,19 +369,28 @@ class Manifest:
             admin=self.token.verifier,
         )
 
-    def write_settings(self, folder: Path, gid: int, routes: Mapping[str, Mapping[str, str]] | None = None) -> None:
-        """Write the files of a group's peers. `routes` are by the peers' names. `metrics` and `limits` stay as
-        the operator has written them. `up` creates the directories itself, so its files name no level, and version 0.1.0
-        can still read them."""
+    def write_settings(
+        self,
+        folder: Path,
+        gid: int,
+        routes: Mapping[str, Mapping[str, str]] | None = None,
+        overrule: Container[str] = (),
+    ) -> list[str]:
+        """Write the files of a group's peers, or bring them up to date. `routes` are by the peers' names.
+
+        Comments stay, and so do all keys that the manifest does not give. Of `OPTIONAL_KEYS`, the operator's own values stay
+        too, except those in `overrule`. Returns a line for each other value that was replaced. Raises `SettingsError` for a
+        file with a mistake, and leaves it as it is.
+
+        `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them."""
+        replaced = []
         for peer in range(len(self.groups[gid].addresses)):
             settings = self.settings(folder, gid, peer)
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
             if self.local:
                 settings = replace(settings, level=FIRST_LEVEL)
-            with suppress(SettingsError):  # there is no file yet, or it is damaged
-                old = read_settings(settings_file(folder, settings.name))
-                settings = replace(settings, metrics=old.metrics, limits=old.limits)
-            write_peer_settings(folder, settings, folder.resolve())
+            replaced += _follow_manifest(settings_file(folder, settings.name), settings, overrule, local=self.local)
+        return replaced
 
 
 def new_cluster_id() -> bytes:
@@ -360,6 +448,7 @@ def read_manifest(folder: Path) -> Manifest | None:
         table.end()
     if 0 not in groups:
         raise found.wrong("groups", "group 0, the controllers, is missing")
+    own = _token_if_allowed(folder / TOKEN_FILE, os.environ.get("SHARDKV_CA"))
     manifest = Manifest(
         cluster=found.hex("cluster", CLUSTER_ID_BYTES),
         groups=groups,
@@ -372,8 +461,9 @@ def read_manifest(folder: Path) -> Manifest | None:
         keep_exports=found.integer("keep_exports", 0, MAX_EXPORTS, 0),
         redis=found.integer("redis", 0, MAX_PORT, 0),
         source=found.text("source") if "source" in found else "",
-        secret=read_token(folder / SECRET_FILE),
-        token=read_token(folder / TOKEN_FILE, os.environ.get("SHARDKV_CA")),
+        secret=_token_if_allowed(folder / SECRET_FILE),
+        token=own or _with_authority(_variables_token(), folder, os.environ.get("SHARDKV_CA")),
+        token_is_own=own is not None,
     )
     found.end()
     return manifest
@@ -385,13 +475,27 @@ def _if_there(folder: Path, name: str) -> Path | None:
 
 def read_token(path: Path, ca: str | None = None) -> Token | None:
     """The token in a file of a cluster's directory, None if there is no such file. Raises `SettingsError`."""
-    authority = Path(ca).absolute() if ca else _if_there(path.parent, CA_FILE)
-    try:
-        return replace(Token.parse(path.read_text(encoding="ascii")), ca=authority)
-    except FileNotFoundError:
+    if not path.exists():
         return None
-    except (OSError, ValueError) as error:
-        raise SettingsError(f"{path}: cannot be used: {error}") from error
+    with reading(path):
+        return _with_authority(Token.parse(read_text(path, TOKEN_FILE_BYTES)), path.parent, ca)
+
+
+def _token_if_allowed(path: Path, ca: str | None = None) -> Token | None:
+    """As `read_token`, but also None if the file is another user's. Who has a token needs no other secret."""
+    try:
+        return read_token(path, ca)
+    except SettingsError as error:
+        if isinstance(error.__cause__, PermissionError):
+            return None
+        raise
+
+
+def _with_authority(token: Token | None, folder: Path, ca: str | None) -> Token | None:
+    try:
+        return token and replace(token, ca=user_path(ca).absolute() if ca else _if_there(folder, CA_FILE))
+    except ValueError as error:
+        raise SettingsError(f"SHARDKV_CA: {error}") from error
 
 
 def need_manifest(folder: Path) -> Manifest:
@@ -406,7 +510,8 @@ def need_manifest(folder: Path) -> Manifest:
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
-    """Store `manifest` as `cluster.toml`, durably."""
+    """Store `manifest` as `cluster.toml`, durably, and its tokens if they are not there. Comments in the file stay. Raises
+    `SettingsError` if the folder has other data."""
     values = {
         "format": FORMAT,
         "cluster": manifest.cluster.hex(),
@@ -429,7 +534,25 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
             for gid, group in sorted(manifest.groups.items())
         },
     }
-    for name, token in ((SECRET_FILE, manifest.secret), (TOKEN_FILE, manifest.token)):
-        if token is not None and not (folder / name).exists():
-            write_durably(folder / name, token.text + "\n", secret=True)
-    write_durably(folder / MANIFEST_FILE, toml_text(values))
+    is_new = not (folder / MANIFEST_FILE).exists()
+    if is_new:
+        refuse_other_data(folder)
+    file = TomlEdit(folder / MANIFEST_FILE, values)
+    for key in {**file.values, **values}:
+        file.set(key, values.get(key))
+    if is_new:
+        ignore_in_git(folder)
+    _write_tokens(folder, manifest)
+    file.save()
+
+
+def _write_tokens(folder: Path, manifest: Manifest) -> None:
+    if manifest.secret is not None and not (folder / SECRET_FILE).exists():
+        write_durably(folder / SECRET_FILE, manifest.secret.text + "\n", secret=True)
+    if (token := manifest.token) is not None and manifest.token_is_own and not (folder / TOKEN_FILE).exists():
+        write_durably(folder / TOKEN_FILE, token.text + "\n", secret=True)
+        if token.secret not in _shared and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower():
+            warn(
+                "the token in SHARDKV_TOKEN is now the operator's token of this cluster, and may do everything. If that "
+                "was not meant, make the cluster again without the variable"
+            )

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import json
 import os
-import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.address import Address, address_text, parse_address
+from shardkv.raftlog.net.address import Address, address_list, address_text, parse_address
 from shardkv.store.directory import sync_directory
+from shardkv.user_files import read_toml, user_path
+
+SECRET_MODE = 0o600
 
 
 class SettingsError(Exception):
@@ -25,6 +28,19 @@ class SettingsError(Exception):
 
 
 # --- reading ---------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Turn what goes wrong while this file is read into a `SettingsError`."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise SettingsError(f"{path}: there is no such file") from None
+    except OSError as error:
+        raise SettingsError(f"{path}: cannot be read: {error.strerror}") from error
+    except ValueError as error:
+        raise SettingsError(f"{path}: {error}") from error
 
 
 @dataclass
@@ -39,16 +55,8 @@ class TomlTable:
     @classmethod
     def read(cls, path: Path) -> TomlTable:
         """The whole file as a table."""
-        try:
-            return cls(path, tomllib.loads(path.read_text(encoding="utf-8")))
-        except FileNotFoundError:
-            raise SettingsError(f"{path}: there is no such file") from None
-        except OSError as error:
-            raise SettingsError(f"{path}: cannot be read: {error.strerror}") from error
-        except UnicodeDecodeError as error:
-            raise SettingsError(f"{path}: not UTF-8 text: {error.reason} at byte {error.start}") from error
-        except tomllib.TOMLDecodeError as error:
-            raise SettingsError(f"{path}: not TOML: {error}") from error
+        with reading(path):
+            return cls(path, read_toml(path))
 
     def __contains__(self, key: str) -> bool:
         self.asked.add(key)
@@ -111,7 +119,14 @@ class TomlTable:
     def file(self, key: str) -> Path | None:
         """A path, relative to this file. None if the key is missing. Links are not followed, because renewing a
         certificate may change them."""
-        return self.path.parent.resolve() / self.text(key) if key in self else None
+        return self.place(key) if key in self else None
+
+    def place(self, key: str) -> Path:
+        """As `file`, for a key that is required."""
+        try:
+            return user_path(self.text(key), self.path.parent.resolve())
+        except ValueError as error:
+            raise self.wrong(key, str(error)) from error
 
     def token(self, key: str) -> Token:
         """A token. An error does not show it."""
@@ -122,7 +137,7 @@ class TomlTable:
 
     def hex(self, key: str, length: int) -> bytes:
         """`length` bytes in hex."""
-        text = self.text(key)
+        text = self.text(key).strip()
         try:
             value = bytes.fromhex(text)
         except ValueError:
@@ -133,7 +148,7 @@ class TomlTable:
 
     def choice(self, key: str, choices: tuple[str, ...], default: str) -> str:
         """One of the `choices`."""
-        value = self.text(key, default)
+        value = self.text(key, default).strip()
         if value not in choices:
             raise self.wrong(key, f"must be one of {', '.join(choices)}, not {_shown(value)}")
         return value
@@ -144,16 +159,20 @@ class TomlTable:
 
     def _address(self, key: str, text: str) -> Address:
         try:
-            return parse_address(text)
+            return parse_address(text.strip())
         except ValueError as error:
             raise self.wrong(key, str(error)) from error
 
     def addresses(self, key: str) -> tuple[str, ...]:
         """A list of at least one address."""
         found = self._value(key)
-        if type(found) is not list or not found or any(type(text) is not str for text in found):
+        listed = [found] if type(found) is str else found
+        if type(listed) is not list or not listed or any(type(text) is not str for text in listed):
             raise self.wrong(key, f'must be a list like ["127.0.0.1:20001"], not {_shown(found)}')
-        return tuple(address_text(self._address(key, text)) for text in found)
+        try:
+            return address_list(listed)
+        except ValueError as error:
+            raise self.wrong(key, str(error)) from error
 
     def routes(self, key: str) -> dict[str, str]:
         """A table from address to address. Empty if the key is missing."""
@@ -228,13 +247,33 @@ def _write_table(lines: list[str], name: str, values: Mapping[str, Any]) -> None
 
 
 def write_durably(path: Path, text: str, *, secret: bool = False) -> None:
-    """Replace the file in one step, durably. Only its owner may read a `secret` one."""
+    """Replace the file in one step, durably. If it is a link, that stays, and so do the file's owner and mode.
+
+    **Every secret is written by this function**, with `secret`: the file has mode 0600 from its first byte on."""
+    path = Path(os.path.realpath(path))
+    old = path.stat() if path.exists() else None
     beside = path.with_name(f".{path.name}.new")
     beside.unlink(missing_ok=True)
-    beside.touch(0o600 if secret else 0o666, exist_ok=False)
-    with beside.open("w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    beside.replace(path)
+    handle = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, SECRET_MODE if secret else 0o666)
+    try:
+        with os.fdopen(handle, "w", encoding="utf-8") as file:
+            if old is not None:
+                with suppress(PermissionError):  # only root can, and must not take a peer's file away from its user
+                    os.fchown(handle, old.st_uid, old.st_gid)
+                    os.fchmod(handle, SECRET_MODE if secret else old.st_mode & 0o777)
+            file.write(text)
+            file.flush()
+            os.fsync(handle)
+        beside.replace(path)
+    except OSError as error:
+        beside.unlink(missing_ok=True)
+        raise OSError(error.errno, error.strerror, str(path)) from error
     sync_directory(path.parent)
+
+
+def exposure(path: Path) -> str:
+    """A warning if every user, or the file's group, may read this file with a secret. Otherwise ""."""
+    mode = path.stat().st_mode & 0o777
+    if not mode & 0o044:
+        return ""
+    return f"{path} has the cluster's secret, and other users may read it (mode {mode:o}): run `chmod 600` on it"

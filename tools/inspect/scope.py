@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
+from shardkv.user_files import read_toml
 
 ASIDE = ".replaced"
 """`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
@@ -110,7 +110,7 @@ def _absent(folder: ClusterFolder) -> Iterator[Path]:
 def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
     """The file is read without the secrets beside it, which only the cluster's own user may read."""
     try:
-        found = tomllib.loads((path / MANIFEST_FILE).read_text(encoding="utf-8"))
+        found = read_toml(path / MANIFEST_FILE)
         cluster, local = bytes.fromhex(found["cluster"]).hex(), found.get("local", True) is True
         groups = {int(gid): group for gid, group in found["groups"].items()}
         removed = frozenset(gid for gid, group in groups.items() if not group.get("active", True))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from contextlib import suppress
 
 from shardkv.config import MAX_SHARDS
@@ -11,6 +10,7 @@ from shardkv.places import MANIFEST_FILE
 from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.directory import NotThere, OpenPeer
+from shardkv.user_files import read_toml
 
 
 class ShardsUnknown(NotThere):
@@ -32,7 +32,7 @@ def shard_count(peer: OpenPeer, given: int | None = None) -> int | None:
     directory = peer.directory.absolute()
     for name in (f"{directory.name}.toml", MANIFEST_FILE):
         with suppress(OSError, ValueError):
-            settings = tomllib.loads((directory.parent / name).read_text(encoding="utf-8"))
+            settings = read_toml(directory.parent / name)
             count = settings.get("shards")
             if settings.get("cluster") == peer.stamp.cluster.hex() and type(count) is int and 1 <= count <= MAX_SHARDS:
                 return count

@@ -1,0 +1,176 @@
+"""Files and paths as people save and type them. Everything that reads a user's text file does so through this module.
+
+A file is UTF-8, or UTF-16 or UTF-32 as Windows writes it, with or without a byte order mark. Its lines may end in LF, CRLF
+or CR. Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
+
+Clients, peers and commands all import this module, so it must stay cheap.
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, BinaryIO
+
+TOML_BYTES = 4 << 20
+TOML_DEPTH = 16
+"""Of lists and tables inside each other, and of the parts of a dotted key."""
+TOKEN_FILE_BYTES = 4 << 10
+
+
+class BadText(ValueError):
+    """The contents of a file cannot be used. The message does not name the file."""
+
+
+# --- text ------------------------------------------------------------------------------------------------------------
+
+_MARKS = (
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is its beginning
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
+_CHUNK_BYTES = 1 << 16
+
+
+def read_text(path: Path, limit: int) -> str:
+    """The text of a file of at most `limit` bytes. Its lines end in LF. Raises `OSError` and `BadText`."""
+    with path.open("rb") as stream:
+        return "".join(_pieces(stream, limit))
+
+
+def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
+    """The lines of a file or pipe of at most `limit` bytes, one by one, without their ends. A line has at most `line_limit`
+    characters. Raises `OSError` and `BadText`."""
+    begun: list[str] = []
+    number, length = 1, 0
+    for piece in _pieces(stream, limit):
+        for place, part in enumerate(piece.split("\n")):
+            if place:
+                yield "".join(begun)
+                begun, number, length = [], number + 1, 0
+            begun.append(part)
+            length += len(part)
+            if length > line_limit:
+                raise BadText(f"line {number} is longer than {line_limit:,} characters")
+    if length:
+        yield "".join(begun)
+
+
+def _pieces(stream: BinaryIO, limit: int) -> Iterator[str]:
+    too_large = BadText(f"larger than the limit of {_size_text(limit)} for such a file")
+    if _known_size(stream) > limit:
+        raise too_large
+    data = stream.read(_CHUNK_BYTES)
+    encoding = _encoding_of(data)
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate=True)
+    size, line = 0, 1
+    while True:
+        if size + len(data) > limit:
+            raise too_large
+        try:
+            piece = decoder.decode(data, final=not data)
+        except UnicodeDecodeError as error:
+            line += error.object[: error.start].decode(encoding, "replace").count("\n")
+            raise BadText(f"not {encoding[:6].upper()} text in line {line}: save it as UTF-8") from error
+        if "\0" in piece:
+            line += piece.count("\n", 0, piece.index("\0"))
+            raise BadText(f"not text: line {line} has a zero byte")
+        yield piece if size else piece.lstrip("\ufeff")
+        if not data:
+            return
+        size, line = size + len(data), line + piece.count("\n")
+        data = stream.read(_CHUNK_BYTES)
+
+
+def _known_size(stream: BinaryIO) -> int:
+    try:
+        return os.fstat(stream.fileno()).st_size
+    except OSError:  # it is in memory
+        return 0
+
+
+def _encoding_of(head: bytes) -> str:
+    """Without a mark, UTF-16 shows by the zero beside its first character: all our formats begin with ASCII."""
+    for mark, encoding in _MARKS:
+        if head.startswith(mark):
+            return encoding
+    if len(head) >= 2 and head[:2].count(0) == 1:
+        return "utf-16-le" if head[0] else "utf-16-be"
+    return "utf-8"
+
+
+def _size_text(size: int) -> str:
+    for shift, unit in ((30, "GiB"), (20, "MiB"), (10, "KiB")):
+        if size % (1 << shift) == 0:
+            return f"{size >> shift} {unit}"
+    return f"{size} bytes"
+
+
+# --- TOML ------------------------------------------------------------------------------------------------------------
+
+# Strings and comments, which may lack their end, and the signs that nest or end a key.
+_TOML_SIGNS = (
+    r'(?s)"""(?:\\.|[^\\])*?(?:"{3,5}|\\?\Z)|"(?:\\.|[^"\\\n])*+"?'
+    r"|'{3}.*?(?:'{3,5}|\Z)|'[^'\n]*'?"
+    r"|#[^\n]*|[][{}.,=\n]"
+)
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """The values in a TOML file. Raises `OSError` and `BadText`."""
+    return parse_toml(read_text(path, TOML_BYTES))
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Raises `BadText`."""
+    import tomllib
+
+    # The parser recurses for each bracket, and its time grows with the square of a key's parts.
+    depth = dots = 0
+    for found in re.finditer(_TOML_SIGNS, text):
+        sign = found[0][0]
+        depth = max(0, depth + (sign in "[{") - (sign in "]}"))
+        dots = 0 if sign in ",=\n" else dots + (sign == ".")
+        if depth > TOML_DEPTH or dots >= TOML_DEPTH:
+            line = text.count("\n", 0, found.start()) + 1
+            raise BadText(f"line {line} is nested deeper than the limit of {TOML_DEPTH}")
+    try:
+        return tomllib.loads(text)
+    except ValueError as error:  # also for a number with thousands of digits
+        raise BadText(f"not TOML: {error}{_lookalike(text, str(error))}") from error
+
+
+def _lookalike(text: str, message: str) -> str:
+    """A hint, if the line that the parser names has what a word processor makes of quotes and spaces."""
+    at = re.search(r"at line (\d+)", message)
+    odd = re.search("[\u00a0\u200b\ufeff\u2018-\u201f]", text.split("\n")[int(at[1]) - 1]) if at else None
+    if odd is None:
+        return ""
+    from unicodedata import name
+
+    return f"; this line has a {name(odd[0]).lower()}: type plain quotes and spaces"
+
+
+# --- paths -----------------------------------------------------------------------------------------------------------
+
+
+def user_path(given: str | os.PathLike[str], base: Path = Path()) -> Path:
+    """The path that somebody has typed, relative to `base`. `~` is the home directory, as in a shell.
+
+    Earlier releases made a folder with the name `~` instead, and what they have stored there is still found. Raises
+    `ValueError` if both places exist."""
+    text = os.fspath(given)
+    if "\0" in text:
+        raise ValueError(f"{text!r:.80} is no path: it has a zero byte")
+    literal = base / text
+    home = base / os.path.expanduser(text)  # noqa: PTH111  # `Path` drops the "./" of "./~", and raises for "~nobody"
+    if home == literal or not os.path.lexists(literal) or text.rstrip("/") == "~":
+        return home
+    if os.path.lexists(home):
+        raise ValueError(f"{text} may be {home} or {literal.absolute()}, and both exist: write the whole path")
+    return literal.absolute()

@@ -1,0 +1,83 @@
+"""Files and paths as people save and type them give what clean ones give."""
+
+import io
+from pathlib import Path
+
+import pytest
+
+from shardkv.raftlog.net.address import address_list
+from shardkv.user_files import TOML_DEPTH, BadText, parse_toml, read_text, text_lines, user_path
+
+ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_every_way_to_save_a_text_gives_the_same(tmp_path, encoding, end):
+    lines = ["a = 'ключ😀'", "", "b\u2028c"] * 6000  # some characters and line ends lie across two chunks
+    (file := tmp_path / "text").write_bytes(end.join(lines).encode(encoding))
+    assert read_text(file, 1 << 20) == "\n".join(lines)
+    assert list(text_lines(io.BytesIO(file.read_bytes()), 1 << 20, 20)) == lines
+
+
+@pytest.mark.parametrize(
+    ("data", "told"),
+    [
+        (b"a\nb\xe4\n", "not UTF-8 text in line 2"),
+        ("a\nb".encode("utf-16")[:-1], "not UTF-16 text in line 2"),
+        (bytes(10), "line 1 has a zero byte"),
+        (b"a\n" * 513, "larger than the limit of 1 KiB"),
+        (b"a\n" + b"b" * 101, "line 2 is longer than 100"),
+    ],
+)
+def test_what_is_no_such_text_is_refused_with_the_cause(data, told):
+    with pytest.raises(BadText, match=told):
+        list(text_lines(io.BytesIO(data), 1024, 100))
+
+
+def test_a_large_file_is_refused_before_it_is_read(tmp_path):
+    with (tmp_path / "large").open("w+b") as file:
+        file.truncate(1 << 31)
+        with pytest.raises(BadText, match="limit of 1 GiB"):
+            next(text_lines(file, 1 << 30, 100))
+        assert file.tell() == 0
+
+
+@pytest.mark.parametrize("text", ["a = " + "[" * 5000, "a = " + "{a = " * 5000, "a." * 5000, "[" + '"a".' * 5000])
+def test_deep_toml_is_refused(text):
+    with pytest.raises(BadText, match=f"line 2 is nested deeper than the limit of {TOML_DEPTH}"):
+        parse_toml(f"b = 1\n{text}")
+
+
+def test_signs_in_strings_and_comments_do_not_nest():
+    signs = "[{." * 40
+    text = f'# {signs}\na = \'{signs}\'\nb = "\\"{signs}"\nc = \'\'\'\n{signs}\'\'\'\nd = """\n{signs}"""\n'
+    assert parse_toml(text + f"e = {[1.5] * 40}")["d"] == signs
+
+
+def test_the_quotes_of_a_word_processor_are_named():
+    with pytest.raises(BadText, match="left double quotation mark"):
+        parse_toml("a = 1\nb = “text”\n")
+
+
+def test_a_tilde_is_the_home_unless_an_earlier_release_has_taken_it_literally(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(home := tmp_path / "home"))
+    assert user_path("~/notes") == user_path(Path("~/notes"), Path("base")) == home / "notes"
+    assert user_path("./~/notes") == Path("~/notes")
+    (tmp_path / "~/notes").mkdir(parents=True)
+    assert user_path("~/notes") == tmp_path / "~/notes"
+    (home / "notes").mkdir(parents=True)
+    with pytest.raises(ValueError, match="both exist"):
+        user_path("~/notes")
+
+
+@pytest.mark.parametrize("given", ["a:1,[::1]:2", " a:1 , [::1]:2,\r\n", ["a:1 ", "[::1]:2"], ("a:1,[::1]:2",)])
+def test_addresses_as_people_type_them(given):
+    assert address_list(given) == ("a:1", "[::1]:2")
+
+
+@pytest.mark.parametrize("given", ["", [], "a:1,,b:2", "a:1 b:2", "a:1;b:2", [1], 7, b"a:1"])
+def test_what_is_no_list_of_addresses(given):
+    with pytest.raises(ValueError):
+        address_list(given)
