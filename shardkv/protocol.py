@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES, OPERATIONS_LEVEL
 
 # --- requests --------------------------------------------------------------------------------------------------------
 
@@ -194,14 +194,15 @@ class Tag(IntEnum):
     DELETE_SHARD = 19
     KEEP = 20
     REVOKE = 21
+    RAISE_FLOOR = 25
 
 
 class Summary(NamedTuple):
     """What a frozen shard contains. The source sends it, and the target compares its copy with it.
 
     `size` counts the bytes of all keys and values. `hash` and `session_hash` are sums over all rows and all sessions,
-    so they do not depend on the order. `changes`, `removed` and `time_ms` are those of the shard's record. `last` is the
-    last position, b"" if the shard is empty.
+    so they do not depend on the order. `changes`, `removed`, `time_ms` and `floor` are those of the shard's record. `last` is
+    the last position, b"" if the shard is empty. Send it with `pack_summary`.
     """
 
     rows: int
@@ -215,6 +216,7 @@ class Summary(NamedTuple):
     removed: int
     time_ms: int
     last: bytes
+    floor: int = 0
 
 
 EMPTY_SUMMARY = Summary(0, 0, bytes(16), 0, bytes(16), 0, 0, 0, 0, 0, b"")
@@ -245,16 +247,35 @@ def summary_without_source(num: int) -> Summary:
     return EMPTY_SUMMARY._replace(tick=count, horizon=count, changes=count, removed=count)
 
 
+def with_floor(summary: Summary, floor: int) -> Summary:
+    """The summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
+
+    The shard has gone on since the copy was made. `floor` must be above all versions and ticks that it has reached:
+    `first_count(num)` is, for the change `num` that brings it back. The keys keep their versions, and the next write of
+    each gets one above the floor. Watches reset, and writes that clients repeat from before are refused.
+    """
+    floor = max(floor, summary.changes, summary.tick, summary.floor)
+    rows = summary._replace(sessions=0, session_hash=bytes(16))
+    return rows._replace(tick=floor, horizon=floor, changes=floor, removed=floor, floor=floor)
+
+
+def pack_summary(summary: Summary) -> list[Any]:
+    """The summary as an array. Without a floor it has 11 items, as the programs before level 4 need."""
+    items: list[Any] = list(summary)
+    return items if summary.floor else items[:-1]
+
+
 def unpack_summary(value: Any) -> Summary:
     """Decode a summary. Raises `CodecError`."""
-    rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = array(value, 11)
-    for number in (rows, size, sessions, tick, horizon, changes, removed, time_ms):
+    items, floor = (value[:11], value[11]) if len(array(value)) == 12 else (value, 0)
+    rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = array(items, 11)
+    for number in (rows, size, sessions, tick, horizon, changes, removed, time_ms, floor):
         checked_int(number, 0, (1 << 63) - 1, "a number of a summary")
     for found in (digest, session_digest):
         if type(found) is not bytes or len(found) != 16:
             raise CodecError(f"a hash must be 16 bytes, not {shown(found)}")
-    position = checked_position(last)
-    return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, position)
+    at = checked_position(last)
+    return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, at, floor)
 
 
 class Put(NamedTuple):
@@ -412,13 +433,20 @@ class Revoke(NamedTuple):
     num: int
 
 
+class RaiseFloor(NamedTuple):
+    """Give all shards that this group serves or has frozen at least this floor (`with_floor`). They keep their sessions.
+    It needs level 4."""
+
+    floor: int
+
+
 KeyCommand = Put | Delete | Transact
 """The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY` says what they do."""
 
 Handover = Freeze | InstallChunk | Install
 """The commands that take a shard from one group to another."""
 
-Command = KeyCommand | Expire | Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke
+Command = KeyCommand | Expire | Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke | RaiseFloor
 
 
 def encode_command(command: Command) -> bytes:
@@ -428,7 +456,13 @@ def encode_command(command: Command) -> bytes:
     fields: tuple[Any, ...] = command
     if isinstance(command, Handover) and command.level == FIRST_LEVEL:
         fields = fields[:-1]
-    return dumps([_TAGS[type(command)], *(list(field) if isinstance(field, tuple) else field for field in fields)])
+    return dumps([_TAGS[type(command)], *map(_packed, fields)])
+
+
+def _packed(field: Any) -> Any:
+    if not isinstance(field, tuple):
+        return field
+    return pack_summary(field) if isinstance(field, Summary) else list(field)
 
 
 def _parts(command: Transact) -> list[list[Any]]:
@@ -557,6 +591,8 @@ def _install_chunk(shard: Any, num: Any, after: Any, entries: Any, level: int) -
 
 
 def _install(shard: Any, num: Any, summary: Any, level: int) -> Install:
+    if level < OPERATIONS_LEVEL:
+        array(summary, 11)
     return Install(checked_shard(shard), checked_num(num), unpack_summary(summary), level)
 
 
@@ -572,6 +608,10 @@ def _revoke(shard: Any, num: Any) -> Revoke:
     return Revoke(checked_shard(shard), checked_num(num))
 
 
+def _raise_floor(floor: Any) -> RaiseFloor:
+    return RaiseFloor(checked_int(floor, 1, first_count(MAX_NUM), "a floor"))
+
+
 _COMMANDS: dict[int, tuple[type[Command], Callable[..., Command]]] = {
     Tag.PUT: (Put, _put),
     Tag.DELETE: (Delete, _delete),
@@ -583,6 +623,7 @@ _COMMANDS: dict[int, tuple[type[Command], Callable[..., Command]]] = {
     Tag.DELETE_SHARD: (DeleteShard, _delete_shard),
     Tag.KEEP: (Keep, _keep),
     Tag.REVOKE: (Revoke, _revoke),
+    Tag.RAISE_FLOOR: (RaiseFloor, _raise_floor),
 }
 """For each tag, the class and the function that checks the fields and makes the command."""
 _TAGS = {kind: int(tag) for tag, (kind, _) in _COMMANDS.items()}

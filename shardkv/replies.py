@@ -26,6 +26,7 @@ from shardkv.protocol import (
     Install,
     Keep,
     Method,
+    RaiseFloor,
     Revoke,
     Step,
     Summary,
@@ -97,7 +98,7 @@ OK_FIELDS: dict[Method, int] = {
 
 def ok_fields(command: Command) -> int:
     """How many fields the OK reply to a command has."""
-    return 0 if isinstance(command, Install | DeleteShard | Keep | Revoke) else 1
+    return 0 if isinstance(command, Install | DeleteShard | Keep | Revoke | RaiseFloor) else 1
 
 
 def number_of(reply: Reply) -> int:

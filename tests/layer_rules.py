@@ -24,7 +24,7 @@ LAYERS = {
     ),
     "tools": (
         "cuts page workers failure",
-        "legacy.names legacy.machine",
+        "legacy.names legacy.machine backup",
         "checker cluster watchers_and_holders",
         "serve inspect powercut proxy",
         "process_cluster",

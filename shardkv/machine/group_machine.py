@@ -60,6 +60,7 @@ from shardkv.protocol import (
     encode_entries,
     error,
     first_count,
+    pack_summary,
 )
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
@@ -168,7 +169,7 @@ class GroupMachine(VersionedMachine):
                     self.put_record(txn, shard, record)
                 elif command.level > FIRST_LEVEL:  # the reply to a repeat has the present time, and nothing changes
                     record = _as_of(record, now_ms)
-                return [int(Code.OK), list(summary_of(txn, shard, record))]
+                return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
             case InstallChunk():
                 return self._stage(txn, shard, record, command.after, entries)
             case Install():
@@ -253,6 +254,7 @@ class GroupMachine(VersionedMachine):
         if record.position < wanted.last:
             return error(Code.RESUME, record.position)
         record = record._replace(changes=wanted.changes, removed=wanted.removed, time_ms=wanted.time_ms)
+        record = record._replace(floor=wanted.floor)
         staged = summary_of(txn, shard, record)._replace(tick=wanted.tick, horizon=wanted.horizon)
         if staged != wanted:
             restarts = restarts_of(record) + 1
@@ -359,6 +361,7 @@ def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
         record.removed,
         record.time_ms,
         last,
+        record.floor,
     )
 
 
@@ -372,7 +375,7 @@ def page_reply(summary: Summary, entries: Iterable[tuple[bytes, bytes]], after: 
             break
         page.append((position, payload))
     last = page[-1][0] if page else after
-    return [int(Code.OK), list(summary), encode_entries(page), last, last < summary.last]
+    return [int(Code.OK), pack_summary(summary), encode_entries(page), last, last < summary.last]
 
 
 def entries_after(txn: ReadTxn, scope: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:

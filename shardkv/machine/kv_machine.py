@@ -39,6 +39,7 @@ from shardkv.protocol import (
     KeysInSeveralShards,
     Method,
     Put,
+    RaiseFloor,
     Revoke,
     Tag,
     Transact,
@@ -54,7 +55,7 @@ from shardkv.protocol import (
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
-from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, OPERATIONS_LEVEL
 from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
@@ -186,6 +187,11 @@ class VersionedMachine:
                 f"this group is at level {at.level} and the move at level {found.level}: no shard moves between levels"
             )
             return dumps(error(Code.BAD_REQUEST, why))
+        if isinstance(found, RaiseFloor):
+            if at.level < OPERATIONS_LEVEL:  # as the programs of this level reply
+                return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.RAISE_FLOOR)}"))
+            self._raise_floor(txn, found.floor)
+            return dumps([int(Code.OK)])
         self._alarm_view = None
         if isinstance(found, Expire):
             more = self._expire(txn, at.time_ms)
@@ -197,6 +203,16 @@ class VersionedMachine:
         if self.watchers is not None:
             self.watchers.look_again(found.shard)
         return dumps(reply)
+
+    def _raise_floor(self, txn: WriteTxn, floor: int) -> None:
+        for shard in range(self.shard_count(txn)):
+            record = self.record(txn, shard)
+            if record.state in _DESCRIBED and record.floor < floor:
+                changes = max(record.changes, floor)
+                self.put_record(txn, shard, record._replace(changes=changes, removed=changes, floor=floor))
+                self._recent.pop(shard, None)
+                if self.watchers is not None:
+                    self.watchers.look_again(shard)
 
     def for_client(self, reply: bytes) -> bytes:
         """A reply of `apply` as it is sent."""
@@ -297,6 +313,7 @@ class VersionedMachine:
                 items += [record.rows, record.size, record.digest, record.changes, record.removed]
                 items += [record.time_ms, record.ahead_ms]
                 items += [found.tick, found.horizon, found.sessions, found.digest]
+                items += [record.floor] if record.floor else []
             digest.update(dumps(items))
         return digest.digest()
 

@@ -28,6 +28,8 @@ Format of a shard's record (table "shards", key: shard u16), version 2, big-endi
      changes u64, removed u64, time_ms u64, ahead_ms i64] + tail
     tail    frozen, deleted: CBOR [gid, [address ...]]; staging: the position; otherwise nothing
 
+A record with a floor has version 3, and `floor u64` before its tail. There is none below level 4.
+
 `incarnation` says where the shard's rows are. It is num * 2^16 + how often the copy was started again, and is used
 only once.
 """
@@ -46,8 +48,10 @@ from shardkv.store.records import u16
 SHARDS = "shards"
 
 RECORD_VERSION = 2
+FLOOR_VERSION = 3
 
 _HEAD = Struct(">Q QQQ 16s QQQ q")
+_FLOOR = Struct(">Q")
 _SCOPE = Struct(">HQ")
 _STATE_SHIFT = 48
 _VERSION_SHIFT = 56
@@ -214,7 +218,8 @@ class ShardRecord(NamedTuple):
     `position` is the last position of an unfinished copy.
 
     These numbers move with the shard and never fall: `changes` counts the changes of keys, and `removed` is the number
-    of the last change that removed one. `time_ms` is the latest time by which keys of this shard have expired.
+    of the last change that removed one. `time_ms` is the latest time by which keys of this shard have expired. `floor` is
+    0 unless the shard has come back from an old copy: each write gets a version above it (`shardkv.protocol.with_floor`).
 
     The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on from
     where it was, whatever the time of the other group is. So nothing expires early.
@@ -233,6 +238,7 @@ class ShardRecord(NamedTuple):
     removed: int = 0
     time_ms: int = 0
     ahead_ms: int = 0
+    floor: int = 0
 
     @property
     def digest(self) -> bytes:
@@ -266,15 +272,17 @@ def restarts_of(record: ShardRecord) -> int:
 
 def encode_record(record: ShardRecord) -> bytes:
     """The record as it is stored."""
-    state, num, incarnation, rows, size, total, gid, addresses, position, *counts = record
+    state, num, incarnation, rows, size, total, gid, addresses, position, *counts, floor = record
     head = _HEAD.pack(
-        RECORD_VERSION << _VERSION_SHIFT | state << _STATE_SHIFT | num,
+        (FLOOR_VERSION if floor else RECORD_VERSION) << _VERSION_SHIFT | state << _STATE_SHIFT | num,
         incarnation,
         rows,
         size,
         total.to_bytes(16, "big"),
         *counts,
     )
+    if floor:
+        head += _FLOOR.pack(floor)
     if state is State.SERVING:
         return head
     return head + (position if state is State.STAGING else dumps([gid, list(addresses)]))
@@ -287,8 +295,8 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
         first, incarnation, rows, size, digest, *counts = _HEAD.unpack_from(payload)
         changes, removed, time_ms, ahead_ms = counts
         version = first >> _VERSION_SHIFT
-        if version != RECORD_VERSION:
-            raise FormatMismatch(f"shard {shard} has a record of version {version}; this is version {RECORD_VERSION}")
+        if version not in (RECORD_VERSION, FLOOR_VERSION):
+            raise FormatMismatch(f"shard {shard} has a record of version {version}; this is version {FLOOR_VERSION}")
         state = State(first >> _STATE_SHIFT & 0xFF)
         record = ShardRecord(
             state,
@@ -303,6 +311,8 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
             ahead_ms=ahead_ms,
         )
         tail = payload[_HEAD.size :]
+        if version == FLOOR_VERSION:
+            record, tail = record._replace(floor=_FLOOR.unpack_from(tail)[0]), tail[_FLOOR.size :]
         if state is State.STAGING:
             return record._replace(position=tail)
         if state in (State.FROZEN, State.DELETED):

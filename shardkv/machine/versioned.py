@@ -7,7 +7,8 @@
 
 A missing key has version 0 and no row. A new key has version 1, and each put adds 1. If keys of the shard were removed
 before, a new key begins above the number of the last removal. So no version ever comes back. A move that is cancelled
-after the freeze counts as a removal with a much greater number (`GroupMachine._keep`).
+after the freeze counts as a removal with a much greater number (`GroupMachine._keep`). A shard that has come back from an
+old copy has a *floor*, above all versions that it has lost. A key whose version is below it goes on from the floor.
 
 **Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
 this time, and they take it from their log entry. So all peers agree, and no key comes back. `expire` removes the rows.
@@ -137,6 +138,7 @@ class Contents:
         "_before",
         "ahead_ms",
         "changes",
+        "floor",
         "hash",
         "next_expiry_ms",
         "recent",
@@ -154,6 +156,7 @@ class Contents:
         self.hash = record.hash
         self.changes = record.changes
         self.removed = record.removed
+        self.floor = record.floor
         self.time_ms = record.time_ms
         self.ahead_ms = record.ahead_ms
         self.next_expiry_ms = NEVER_MS
@@ -238,7 +241,7 @@ def put(txn: WriteTxn, contents: Contents, command: Put, now_ms: int) -> list[An
     current = 0 if old is None else version_of(contents.scope, key, old)
     if expected is not None and expected != current:
         return [int(Code.VERSION), current] if current else [int(Code.NO_KEY)]
-    version = (current or contents.removed) + 1
+    version = max(current or contents.removed, contents.floor) + 1
     contents.replace(txn, key, old, encode_row(version, value))
     contents.changed(key)
     return [_OK, version]
@@ -377,7 +380,7 @@ class _Transaction:
     def _write(self, cell: _Cell, value: bytes) -> int:
         if not cell.written:
             before = 0 if cell.old is None else version_of(b"", b"", cell.old)
-            cell.version = (before or self._contents.removed) + 1
+            cell.version = max(before or self._contents.removed, self._contents.floor) + 1
         cell.value, cell.written = value, True
         self._count_work(value)
         return cell.version

@@ -194,8 +194,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.versioned",
-                "    version = (current or contents.removed) + 1",
-                "    version = current + 1",
+                "    version = max(current or contents.removed, contents.floor) + 1",
+                "    version = max(current, contents.floor) + 1",
             ),
         ),
     ),

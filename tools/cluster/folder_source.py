@@ -30,7 +30,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import scope_of
 from shardkv.machine.versioned import Contents
 from shardkv.peer.kvsrv import time_at_start
-from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command
+from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command, pack_summary
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import Engine, ReadTxn
@@ -104,7 +104,7 @@ class FolderSource:
         summary = self._summaries[frozen.shard]
         if summary.time_ms:
             summary = summary._replace(time_ms=summary.time_ms + int((time.monotonic() - self._opened) * 1000))
-        return [int(Code.OK), list(summary)]
+        return [int(Code.OK), pack_summary(summary)]
 
 
 class _OnlyChange:

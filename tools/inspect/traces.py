@@ -47,6 +47,7 @@ from shardkv.protocol import (
     Keep,
     KeyCommand,
     Put,
+    RaiseFloor,
     Revoke,
     decode_command,
 )
@@ -179,7 +180,7 @@ def _command(operation: Operation, gid: int) -> Iterator[Row]:
                     {"type": "config", **found, **client, "version": command.version} for found in _record(command)
                 )
             return
-        if isinstance(command, Expire):
+        if isinstance(command, Expire | RaiseFloor):
             return
         found: Row = {"type": "move", "shard": command.shard, "num": command.num}
         match command:

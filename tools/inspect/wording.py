@@ -28,6 +28,7 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     Put,
+    RaiseFloor,
     Revoke,
     SetStep,
     Step,
@@ -171,6 +172,8 @@ def _move(command: Command) -> str:
             return f"keep shard {shard} here (change {num} is cancelled)"
         case Revoke(shard, num):
             return f"revoke shard {shard}, even if it is served here (change {num})"
+        case RaiseFloor(floor):
+            return f"give out only versions above {floor}"
     return ""
 
 

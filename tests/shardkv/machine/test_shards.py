@@ -219,8 +219,8 @@ def test_a_damaged_record_is_named_and_a_later_one_refused() -> None:
     for damaged in (b"", good[:20], good[:-1], good + b"x", good[:1] + b"\x09" + good[2:]):
         with pytest.raises(CorruptRecord, match="shards"):
             decode_record(4, damaged)
-    with pytest.raises(FormatMismatch, match="version 3; this is version 2"):
-        decode_record(4, b"\x03" + good[1:])
+    with pytest.raises(FormatMismatch, match="version 4; this is version 3"):
+        decode_record(4, b"\x04" + good[1:])
 
 
 def test_incarnations_are_used_once() -> None:

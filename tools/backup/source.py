@@ -1,0 +1,114 @@
+"""Shards from an old copy, for a `Mover` (`shardkv.ctrler.moves`): `ShardSource` plays the group that has frozen them.
+
+    source = ShardSource(StoredShards(view.machine, view.state, time_ms), floor=first_count(num))
+    await Mover(change, stored, report, now, level=level).move(Move(shard, source, target))
+
+The keys come from a peer's state (`StoredShards`), from a backup (`shardkv.tools.backup.spool`), or there are none
+(`NoKeys`). They keep their values, versions and expiry. Sessions are left behind.
+
+**The rule**: the floor must be above every version that the shard has ever given out, also after the copy was made
+(`shardkv.protocol.with_floor`). The target must be at level 4. A move that was interrupted can be repeated with the same
+keys. With other keys the target refuses the copy, and the `Mover` begins it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+import trio
+
+from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.machine import versioned
+from shardkv.machine.group_machine import page_reply, summary_of
+from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.shards import scope_of
+from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command, pack_summary, with_floor
+from shardkv.store.engine import ReadTxn
+from shardkv.store.records import prefix_stop
+
+ROW = b"\0"
+"""The position of a row is this and its key."""
+
+
+class OldShards(Protocol):
+    """The keys of some shards. They do not change."""
+
+    def summary(self, shard: int) -> Summary:
+        """What the shard contains. `last` is the position of its last row, and `time_ms` the shard's time at this call, or
+        0 if no key expires. The sessions in it do not count."""
+        ...
+
+    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """(key, stored row) of all keys from `start` on, in order."""
+        ...
+
+
+class NoKeys:
+    """Empty shards."""
+
+    def summary(self, shard: int) -> Summary:
+        """See `OldShards`."""
+        return EMPTY_SUMMARY
+
+    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """See `OldShards`."""
+        return iter(())
+
+
+class StoredShards:
+    """The shards in a view of a peer's state. Ask only for those that it serves or has frozen, and keep the view open.
+    `time_ms` returns the time that the peer's group would have now."""
+
+    def __init__(self, machine: VersionedMachine, view: ReadTxn, time_ms: Callable[[], int]) -> None:
+        self._machine = machine
+        self._view = view
+        self._time_ms = time_ms
+
+    def summary(self, shard: int) -> Summary:
+        """See `OldShards`."""
+        record = self._machine.record(self._view, shard)
+        key = versioned.last_key(self._view, scope_of(shard, record))
+        time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
+        return summary_of(self._view, shard, record)._replace(last=b"" if key is None else ROW + key, time_ms=time_ms)
+
+    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """See `OldShards`."""
+        scope = scope_of(shard, self._machine.record(self._view, shard))
+        return versioned.rows_from(self._view, scope, scope + start, prefix_stop(scope))
+
+
+class ShardSource:
+    """A `ShardGroup` whose shards are frozen already. `sent` is told the bytes of each page that is read."""
+
+    gid = 0
+    addresses: tuple[str, ...] = ()
+
+    def __init__(self, shards: OldShards, floor: int, sent: Callable[[int], None] = lambda size: None) -> None:
+        self.wrong_servers: dict[str, str] = {}
+        self._shards = shards
+        self._floor = floor
+        self._sent = sent
+
+    def summary(self, shard: int) -> Summary:
+        """The summary with which the shard is installed."""
+        return with_floor(self._shards.summary(shard), self._floor)
+
+    async def call(
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+    ) -> list[Any]:
+        """A page of a shard. To other questions, that there is no shard."""
+        await trio.lowlevel.checkpoint()
+        if method != Method.READ_SHARD:
+            return [int(Code.OK), []]
+        shard, _, after, max_bytes = args
+        rows = self._shards.rows(shard, after[1:] + b"\0" if after else b"")
+        reply = page_reply(self.summary(shard), ((ROW + key, row) for key, row in rows), after, max_bytes)
+        self._sent(len(reply[2]))
+        return reply
+
+    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+        """The summary for a FREEZE. The other commands for a source have nothing to do here."""
+        await trio.lowlevel.checkpoint()
+        found = decode_command(command)
+        return [int(Code.OK), pack_summary(self.summary(found.shard))] if isinstance(found, Freeze) else [int(Code.OK)]
