@@ -1,7 +1,7 @@
 """Histories: what clients asked, when, and what they were told.
 
 `docs/history-format.md` describes the file format of `shardkv check`: one JSON object per line. `OPERATION` and `KEY_VALUE`
-are its fields. `shardkv.tools.checker.jepsen` reads the files of Jepsen.
+are its fields. `shardkv.tools.checker.history_file` reads a whole file, also one of Jepsen.
 
 The rules of keys with versions: a missing key has version 0. The first put gives it any version that is greater than
 all that the key ever had, and each further put adds 1.
@@ -10,6 +10,7 @@ all that the key ever had, and each further put adds 1.
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
@@ -59,12 +60,13 @@ class Op:
     answer: Any = NOT_TOLD
 
     def __str__(self) -> str:
-        asked = f"{self.op} {text_of(self.key)}".rstrip()
+        client = text_of(self.client)
+        asked = f"{text_of(self.op)} {text_of(self.key)}".rstrip()
         if self.op == "put":
             asked += f"={text_of(self.value)}"
         elif self.op == "txn":
             steps = self.value if self.answer is NOT_TOLD else self.answer
-            return f"{self.client}: {_steps(steps)} -> {self.result} {self._times()}"
+            return f"{client}: {_steps(steps)} -> {self.result} {self._times()}"
         elif self.op not in OPS and self.value is not None:
             asked += f" {text_of(self.value)}"
         if self.version is not None:
@@ -76,7 +78,7 @@ class Op:
             told = f"{text_of(self.answer)}"
         if self.now is not None:
             told += f", version {self.now}"
-        return f"{self.client}: {asked} -> {told} {self._times()}"
+        return f"{client}: {asked} -> {told} {self._times()}"
 
     def _times(self) -> str:
         return f"[{self.start:.4f}..{'never' if self.end == FOREVER else f'{self.end:.4f}'}]"
@@ -89,7 +91,7 @@ def _steps(steps: Any) -> str:
 
 
 def text_of(data: Any) -> str:
-    """A value in words: bytes as text, or in hex if they are no text."""
+    """A value in words: bytes as text, or in hex if they are no text. It has no control characters."""
     match data:
         case None:
             return "nothing"
@@ -99,6 +101,8 @@ def text_of(data: Any) -> str:
             except UnicodeDecodeError:
                 return "0x" + data.hex()
             return text if text.isprintable() else "0x" + data.hex()
+        case str():
+            return data if data.isprintable() else json.dumps(data)
         case tuple():
             return f"[{', '.join(map(text_of, data))}]"
         case frozenset():
@@ -197,6 +201,32 @@ OPERATION = frozenset(("client", "op", "key", "key_hex", "value", "start", "end"
 """The fields of an operation."""
 KEY_VALUE = (OPERATION | {"value_hex", "version", "now"}) - {"answer"}
 """The fields of a "get", "put" or "delete"."""
+DEPTH_MAX = 100
+"""How deeply lists and maps may be nested."""
+TOO_DEEP = f"lists and maps are nested more than {DEPTH_MAX} deep"
+
+
+def _without_twins(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        twice = Counter(name for name, _ in pairs).most_common(1)[0][0]
+        raise BadHistory(f"the field {twice!r:.40} is there twice")
+    return found
+
+
+DECODER = json.JSONDecoder(object_pairs_hook=_without_twins)
+
+
+def check_depth(value: Any) -> None:
+    """Raise `BadHistory` if a value of JSON is nested too deeply."""
+    inner = [value]
+    for _ in range(DEPTH_MAX + 1):
+        if not (
+            lists := [one.values() if isinstance(one, dict) else one for one in inner if isinstance(one, dict | list)]
+        ):
+            return
+        inner = [item for items in lists for item in items]
+    raise BadHistory(TOO_DEEP)
 
 
 def to_line(op: Op) -> str:
@@ -245,10 +275,10 @@ def read_history(lines: Iterable[str], ops: Iterable[str] = OPS) -> Iterator[Op]
         if not line.strip():
             continue
         try:
-            row = json.loads(line)
+            row = DECODER.decode(line)
             if not isinstance(row, dict):
                 raise BadHistory("no JSON object")
-            yield _op(row, names)
+            yield op_of(row, names)
         except (ValueError, TypeError, RecursionError) as error:
             raise BadHistory(f"line {number}: {error}") from error
 
@@ -260,7 +290,8 @@ def known_operation(name: object, ops: tuple[str, ...]) -> str:
     return name
 
 
-def _op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
+def op_of(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
+    """The operation in an object of the file format. Raises `ValueError`, also if a field would not be checked."""
     kind = known_operation(row.get("op"), ops)
     unknown = sorted(set(row) - (KEY_VALUE if kind in OPS else OPERATION))
     if unknown:
@@ -269,13 +300,15 @@ def _op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     end = FOREVER if end is None else _time(row, "end")
     if end < start:
         raise BadHistory(f"it ends at {end} before it starts at {start}")
-    result = "maybe" if row.get("result") is None or end == FOREVER else row["result"]
+    result = "maybe" if row.get("result") is None else row["result"]
     results = RESULTS if kind in OPS else OTHER_RESULTS
     if result not in results:
         raise BadHistory(f"result is one of {', '.join(results)}, not {result!r:.40}")
     happened = row.get("happened")
     if happened not in (None, True, False):
         raise BadHistory("happened is true, false or null")
+    _check_outcome(row, kind, result, end)
+    result = "maybe" if end == FOREVER and happened else result
     client, key = str(row.get("client", "")), _bytes(row, "key")
     if kind not in OPS:
         value, answer = frozen(row.get("value")), frozen(row.get("answer", NOT_TOLD))
@@ -288,6 +321,26 @@ def _op(row: dict[str, Any], ops: tuple[str, ...]) -> Op:
     if (kind, result) in (("get", "mismatch"), ("get", "maybe")) and end != FOREVER:
         raise BadHistory(f"the result of a get is not {result!r}")
     return Op(client, kind, key, value, _count(row, "version"), start, end, result, _count(row, "now"), happened)
+
+
+def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> None:
+    """Refuse what contradicts the result, or says nothing without one."""
+    given = {name.removesuffix("_hex") for name, value in row.items() if value is not None}
+    if end == FOREVER and result not in ("maybe", "failed") and not row.get("happened"):
+        raise BadHistory(f"the result is {result!r}, but there is no end: without one, the answer cannot be checked")
+    told = given & {"answer", "now", *(("value",) if kind == "get" else ())}
+    if told and "result" not in given and "happened" not in given:
+        raise BadHistory(
+            f'there is no result, so {min(told)} would not be checked: add "result": "ok" if it is the answer'
+        )
+    if row.get("happened") is not None and result != "maybe" and row["happened"] != (result == "ok"):
+        raise BadHistory(f"happened contradicts the result {result!r}")
+    if kind == "get" and "version" in given:
+        raise BadHistory("a get has no condition, so version would not be checked: put what it found into now")
+    if kind == "get" and result == "no key" and (row.get("value") or row.get("value_hex") or row.get("now")):
+        raise BadHistory("a get that found no key has no value and no version")
+    if kind == "delete" and "value" in given:
+        raise BadHistory("the value of a delete would not be checked: leave it out")
 
 
 def _time(row: dict[str, Any], name: str) -> float:
@@ -309,9 +362,12 @@ def _count(row: dict[str, Any], name: str) -> int | None:
 
 
 def _bytes(row: dict[str, Any], name: str) -> bytes | None:
-    if f"{name}_hex" in row:
-        return bytes.fromhex(row[f"{name}_hex"])
     found = row.get(name)
+    if (digits := row.get(f"{name}_hex")) is not None:
+        data = bytes.fromhex(digits if isinstance(digits, str) else "?")
+        if found is not None and str(found).encode() != data:
+            raise BadHistory(f"{name} and {name}_hex differ")
+        return data
     if found is None:
         return None
     if not isinstance(found, str):

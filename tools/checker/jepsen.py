@@ -1,152 +1,159 @@
-"""Reads the histories of Jepsen: `history.edn`, which has one map per event.
+"""Makes operations of the events in a history of Jepsen.
 
-    {:type :invoke, :f :write, :value 3, :process 0, :time 12345}
-    {:type :ok, :f :write, :value 3, :process 0, :time 23456}
-
-EDN is read as far as histories use it. Keywords become text without the colon, vectors and lists become tuples. Tags are
-ignored.
+{:type :invoke, :f :write, :value 3, :process 0, :time 12345}
+{:type :ok, :f :write, :value 3, :process 0, :time 23456}
 """
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Iterator
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any
 
+from shardkv.tools.checker.edn import read_edn
 from shardkv.tools.checker.history import FOREVER, NOT_TOLD, BadHistory, Op, frozen, known_operation, text_of
+from shardkv.tools.checker.linearizability import VersionedModel
 from shardkv.tools.checker.search import Model
-
-TOKEN = re.compile(
-    r"""(?P<skip>[\s,]+|;[^\n]*)"""
-    r"""|(?P<open>\#\{|[\[({])|(?P<close>[\])}])"""
-    r"""|(?P<text>"(?:[^"\\]|\\.)*")"""
-    r"""|(?P<discard>\#_)|(?P<tag>\#[A-Za-z][\w./*+!?<>=-]*)"""
-    r"""|(?P<atom>\\(?:\w+|\S)|[^\s,;()\[\]{}"]+)""",
-    re.DOTALL,
-)
-CLOSES = {"(": ")", "[": "]", "{": "}", "#{": "}"}
-INTEGER, DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
-CONSTANTS = {"nil": None, "true": True, "false": False}
-DISCARD = object()
-"""Stands before a value that is left out."""
 
 EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
 """The types of events, and the results that they stand for."""
+USED = frozenset(("type", "f", "value", "process", "time", "key", "index", "error", "exception", "node"))
+"""The fields that are read, and those that are known to say nothing about an answer."""
+OURS = frozenset(("answer", "result", "version", "now", "happened"))
+"""In our own format these say what happened. An event with one of them would be checked only in part."""
 
-
-def read_edn(text: str) -> Iterator[Any]:
-    """Read all values of a text. Raises `BadHistory`, which names the line."""
-    place = 0
-    outer: list[tuple[str, list[Any]]] = []
-    items: list[Any] = []
-    try:
-        while place < len(text):
-            token = TOKEN.match(text, place)
-            if token is None:
-                raise ValueError(f"no EDN: {text[place : place + 20]!r}")
-            word = token[0]
-            match token.lastgroup:
-                case "open":
-                    outer.append((word, items))
-                    items = []
-                case "close":
-                    if not outer or CLOSES[outer[-1][0]] != word:
-                        raise ValueError(f"{word} closes nothing")
-                    opened, before = outer.pop()
-                    _add(before, _collection(opened, items))
-                    items = before
-                case "discard":
-                    items.append(DISCARD)
-                case "text" | "atom":
-                    _add(items, _atom(word))
-            place = token.end()
-            if not outer and items and items[-1] is not DISCARD:
-                yield from items
-                items.clear()
-        if outer:
-            raise ValueError(f"{outer[-1][0]} is not closed")
-    except (ValueError, RecursionError) as error:
-        raise BadHistory(f"line {text.count(chr(10), 0, place) + 1}: {error}") from error
-
-
-def _add(items: list[Any], value: Any) -> None:
-    if items and items[-1] is DISCARD:
-        items.pop()
-    else:
-        items.append(value)
-
-
-def _collection(opened: str, items: list[Any]) -> Any:
-    if opened == "#{":
-        return frozenset(map(frozen, items))
-    if opened != "{":
-        return tuple(items)
-    if len(items) % 2:
-        raise ValueError("a map has a key without a value")
-    return {frozen(key): value for key, value in zip(items[::2], items[1::2], strict=True)}
-
-
-def _atom(word: str) -> Any:
-    if word[0] == '"':
-        return json.loads(word, strict=False)
-    if word in CONSTANTS:
-        return CONSTANTS[word]
-    if INTEGER.fullmatch(word):
-        return int(word.rstrip("N"))
-    if DECIMAL.fullmatch(word):
-        return float(word.rstrip("M"))
-    return word.lstrip(":\\")
+Event = dict[Any, Any]
 
 
 def read_jepsen(text: str, model: Model, *, by_key: bool = False) -> list[Op]:
-    """Read the operations of a `history.edn`, in the order in which they started. `model` says how they are called. With
-    `by_key` each value is [KEY, VALUE], as `jepsen.independent` writes it. Raises `BadHistory`.
-
-    What a nemesis does is left out. If events have no `:time`, their order counts.
-    """
-    ops: list[Op] = []
-    running: dict[int, int] = {}
-    number = 0
-    try:
-        for form in read_edn(text):
-            for event in form if isinstance(form, tuple) else (form,):
-                number += 1
-                _event(event, number, model, by_key, ops, running)
-    except BadHistory:
-        raise
-    except (TypeError, ValueError, RecursionError) as error:
-        raise BadHistory(f"event {number}: {error}") from error
-    return ops
+    """Read the operations of a `history.edn`. See `Events`."""
+    return Events(read_edn(text), model, by_key=by_key).ops
 
 
-def _event(event: Any, number: int, model: Model, by_key: bool, ops: list[Op], running: dict[int, int]) -> None:
-    """Add what an event says. `running` has the operation that each process has begun."""
-    if not isinstance(event, dict) or event.get("type") not in EVENTS:
-        raise BadHistory(f"event {number} has no :type of {', '.join(EVENTS)}: {text_of(event):.80}")
-    process = event.get("process", 0)
-    if not isinstance(process, int):
-        return
-    time = event.get("time", number * 1e9) / 1e9
-    name = event.get("f", model.ops[0] if len(model.ops) == 1 else None)  # histories for Elle may leave it out
-    name, key, value = known_operation(name, model.ops), b"", frozen(event.get("value"))
-    if by_key and isinstance(value, tuple) and len(value) == 2:
-        key, value = text_of(value[0]).encode(), value[1]
-    if event["type"] == "invoke":
-        running[process] = len(ops)
-        ops.append(Op(str(process), name, key, value, start=time))
-    elif process in running:
-        place = running.pop(process)
-        ops[place] = _ended(ops[place], EVENTS[event["type"]], time, value, model)
+class Events:
+    """The operations in these events, or lists of events. `model` says how they are called. With `by_key` each value is
+    [KEY, VALUE], as `jepsen.independent` writes it. Raises `BadHistory`."""
+
+    def __init__(self, forms: Iterable[Any], model: Model, *, by_key: bool = False) -> None:
+        self.ops: list[Op] = []
+        """In the order of the file."""
+        self.left_out: set[str] = set()
+        """The processes that are no clients, besides the nemesis."""
+        self.unused: set[str] = set()
+        """The fields that were not looked at."""
+        self._model = model
+        self._by_key = by_key
+        self._running: dict[str, int] = {}
+        self._clients, self._keys, self._values = _Names(), _Names(), _Names()
+        events = [event for form in forms for event in (form if isinstance(form, tuple | list) else (form,))]
+        for number, event in enumerate(events, 1):
+            if not isinstance(event, dict) or not isinstance(kind := event.get("type"), str) or kind not in EVENTS:
+                raise BadHistory(f"event {number} has no :type of {', '.join(EVENTS)}: {text_of(frozen(event)):.80}")
+        clients = [(number, event) for number, event in enumerate(events, 1) if event.get("process") != "nemesis"]
+        for (number, event), time in zip(clients, _times([event for _, event in clients]), strict=True):
+            try:
+                self._event(event, time)
+            except ValueError as error:
+                raise BadHistory(f"event {number}: {error}") from error
+
+    def _event(self, event: Event, time: float) -> None:
+        process, ops = frozen(event.get("process", 0)), self._model.ops
+        client, invoked = self._clients.of(process), event["type"] == "invoke"
+        name = event.get("f", ops[0] if len(ops) == 1 else None)  # histories for Elle may leave it out
+        is_foreign = event["type"] == "info" or (ops and name not in ops)
+        if is_foreign and not isinstance(process, int) and client not in self._running:
+            self.left_out.add(client)
+            return
+        name = known_operation(name, ops)
+        if event["type"] == "ok" and (ours := OURS.intersection(event)):
+            raise BadHistory(f":{min(ours)} would not be checked: in a history of Jepsen the answer is in :value")
+        self.unused.update(map(text_of, event.keys() - USED))
+        key, value = self._key_and_value(event, name)
+        if invoked:
+            self._running[client] = len(self.ops)
+            self.ops.append(Op(client, name, key or b"", self._taken(name, value), start=time))
+            return
+        if client not in self._running:
+            raise BadHistory(f"process {text_of(client)} has not begun what ends here")
+        place = self._running.pop(client)
+        op = self.ops[place]
+        if op.op != name or (op.key and key not in (None, op.key)):
+            raise BadHistory(f"process {text_of(client)} has begun another operation, or on another key: {op}")
+        if time < op.start:
+            raise BadHistory("its :time is before that of its :invoke")
+        self.ops[place] = self._ended(replace(op, key=key or op.key), EVENTS[event["type"]], time, value)
+
+    def _key_and_value(self, event: Event, name: str) -> tuple[bytes | None, Any]:
+        value = frozen(event.get("value"))
+        parts = [frozen(event["key"])] if "key" in event else []
+        is_pair = isinstance(value, tuple) and len(value) == 2
+        if self._by_key and is_pair:
+            key, value = value
+            parts.append(key)
+        elif self._by_key and (value is not None or event["type"] == "ok") and event["type"] != "info":
+            raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
+        elif is_pair and value[1] is None and event["type"] == "invoke" and name in self._model._without_value:
+            raise BadHistory(f"a {name} takes no value: if {text_of(value):.40} is [KEY VALUE], add --by-key")
+        if not parts:
+            return None, value
+        return self._keys.of(parts[0] if len(parts) == 1 else tuple(parts)).encode(errors="backslashreplace"), value
+
+    def _taken(self, name: str, value: Any) -> Any:
+        """What an operation takes."""
+        if not isinstance(self._model, VersionedModel):
+            return None if name in self._model._without_value else value
+        if name == "put" and value is None:
+            raise BadHistory("a put needs a value")
+        return self._bytes(value) if name == "put" else None
+
+    def _bytes(self, value: Any) -> bytes:
+        return self._values.of(value).encode(errors="backslashreplace")
+
+    def _ended(self, op: Op, result: str, time: float, value: Any) -> Op:
+        """In Jepsen an operation that returns nothing ends with the value with which it began. So does a transaction whose
+        lists were all empty."""
+        if result != "ok":
+            return replace(op, result=result, end=FOREVER if result == "maybe" else time)
+        op = replace(op, result="ok", end=time)
+        if isinstance(self._model, VersionedModel):
+            if op.op == "put" and value is not None and self._bytes(value) != op.value:
+                raise BadHistory(f"a put ends with another :value than it began with: {op}")
+            if op.op != "get":
+                return op
+            return replace(op, result="no key") if value is None else replace(op, value=self._bytes(value))
+        if op.op in (*self._model._without_value, *self._model.reads) or (op.op == "txn" and value is not None):
+            return replace(op, answer=value)
+        return replace(op, answer=NOT_TOLD if value in (None, op.value) else value)
+
+
+class _Names:
+    """Gives values their text, and different values different texts: 1 and "1" are two keys."""
+
+    def __init__(self) -> None:
+        self._names: dict[tuple[type, Any], str] = {}
+        self._taken: set[str] = set()
+
+    def of(self, value: Any) -> str:
+        """The same text for the same value."""
+        if (name := self._names.get((type(value), value))) is None:
+            name = value if isinstance(value, str) else text_of(value)
+            while name in self._taken:
+                name += "'"
+            self._names[type(value), value] = name
+            self._taken.add(name)
+        return name
+
+
+def _times(events: Sequence[Event]) -> Iterator[float]:
+    """In seconds. The order of the events decides between equal times, and everything if one of them has no time."""
+    times: list[Any] = [event.get("time") for event in events]
+    if not all(type(time) in (int, float) and abs(time) < 1e30 for time in times):
+        yield from map(float, range(1, len(events) + 1))
+    elif all(one <= other for one, other in pairwise(times)):
+        last = -FOREVER
+        for time in times:
+            yield (last := max(time / 1e9, math.nextafter(last, FOREVER)))
     else:
-        raise BadHistory(f"event {number}: process {process} has not begun what ends here")
-
-
-def _ended(op: Op, result: str, time: float, value: Any, model: Model) -> Op:
-    """In Jepsen an operation that returns nothing ends with the value with which it began. So does a transaction whose lists
-    were all empty."""
-    if result != "ok":
-        return replace(op, result=result, end=FOREVER if result == "maybe" else time)
-    told = value != op.value or op.op in (*model.reads, "txn")
-    return replace(op, result="ok", end=time, answer=value if told else NOT_TOLD)
+        yield from (time / 1e9 for time in times)

@@ -97,6 +97,12 @@ class VersionedModel(Model):
             key_bytes(key): State(key_bytes(value), int(version)) for key, (value, version) in (initial or {}).items()
         }
 
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`. A put without versions is always possible."""
+        if op.result == "ok" and op.op == "put":
+            return op.version is not None or op.now is not None
+        return op.result not in ("maybe", "failed")
+
     def _start(self, key: bytes) -> State:
         """See `Model`."""
         found: State = self.initial.get(key, MISSING)

@@ -25,7 +25,7 @@ class RegisterModel(Model):
     one is the old one, and is refused otherwise."""
 
     ops = ("read", "write", "cas")
-    reads = ("read",)
+    reads = _without_value = ("read",)
     any_client = True
 
     def apply(self, state: Any, op: Op) -> tuple[Any, Any] | None:
@@ -36,6 +36,12 @@ class RegisterModel(Model):
             return op.value, None
         old, new = op.value
         return (new, True) if state == old else None
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`."""
+        if op.result == "ok" and op.op != "read":
+            return op.op == "cas"
+        return super()._has_answer(op)
 
     def _shown(self, op: Op) -> Any:
         """See `Model`."""
@@ -76,7 +82,7 @@ class CounterModel(Model):
 
     initial = 0
     ops = ("add", "read")
-    reads = ("read",)
+    reads = _without_value = ("read",)
     any_client = True
 
     def apply(self, state: int, op: Op) -> tuple[int, int]:
@@ -99,6 +105,7 @@ class SetModel(Model):
 
     ops = ("add", "remove", "contains", "read")
     reads = ("contains", "read")
+    _without_value = ("read",)
     any_client = True
 
     def __init__(self, initial: Iterable[Any] = ()) -> None:
@@ -184,6 +191,7 @@ class QueueModel(Model):
 
     initial = ()
     ops = ("enqueue", "dequeue")
+    _without_value = ("dequeue",)
     any_client = True
 
     def apply(self, state: tuple[Any, ...], op: Op) -> tuple[tuple[Any, ...], Any]:
@@ -191,6 +199,10 @@ class QueueModel(Model):
         if op.op == "enqueue":
             return (*state, op.value), None
         return (state[1:], state[0]) if state else (state, None)
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`."""
+        return (op.op == "dequeue" or op.result != "ok") and super()._has_answer(op)
 
     def _part(self, op: Op) -> Any:
         """See `Model`."""
@@ -302,6 +314,10 @@ class LockModel(Model):
         if op.op == "acquire":
             return (Held(owner, state.token), True) if state.owner is None else None
         return (Held(None, state.token), True) if state.owner == owner else None
+
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`."""
+        return op.result in ("ok", "refused")
 
     def _step(self, state: Held, op: Op) -> Any:
         """See `Model`."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from shardkv.tools.checker.history import FOREVER, NOT_TOLD, OPS, Op, text_of
 from shardkv.tools.checker.search import KeyVerdict, Verdict, headline, reasons
-from shardkv.tools.page import BAD, QUIET, Axis, Kind, Lane, Lanes, Page, Span
+from shardkv.tools.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Page, Span
 
 AROUND = 60
 """How many operations of a key are drawn, around the failure."""
@@ -43,10 +43,22 @@ def picture(history: Sequence[Op], verdict: Verdict, title: str = "history") -> 
     if len(keys) > len(shown):
         text += f" {len(keys) - len(shown)} more keys are not shown."
     findings = [line for key in verdict.failed[:KEYS_SHOWN] for line in (headline(key), *reasons(key))]
-    blocks = [key_lanes(history, key) for key in shown]
+    blocks: list[Block] = []
+    for key in shown:
+        blocks += [key_lanes(history, key), *_wrong_operations(key)]
     return Page(
         title, blocks, text, WORDS[verdict.verdict].format(verdict.rule), verdict.verdict != "ok", findings
     ).html()
+
+
+def _wrong_operations(key: KeyVerdict) -> Iterator[Grid]:
+    """A table of what the lanes mark as wrong: a short operation has no room for its label."""
+    grid = Grid("The operations that are wrong", ["operation", "why"], 2)
+    for op in sorted({*key.conflict[:AROUND], *key.stuck[:AROUND]}, key=lambda op: (op.start, op.client)):
+        why = "no order explains this answer" if op in key.stuck else "it is in the smallest part that is wrong"
+        grid.add(shortened(str(op)), why, bad=op in key.stuck)
+    if key.verdict == "illegal" and grid.rows:
+        yield grid
 
 
 def operation(op: Op, end: float, wrong: str = "", number: int | None = None) -> Span:
@@ -54,8 +66,8 @@ def operation(op: Op, end: float, wrong: str = "", number: int | None = None) ->
     kind of a span that is a part of what is wrong."""
     done = op.op if op.op in OPS else "done"
     kind = wrong or {"ok": done, "maybe": "maybe", "failed": "failed"}.get(op.result, "refused")
-    text = str(op).removeprefix(f"{op.client}: ")
-    label = _words(op)
+    text = str(op).removeprefix(f"{text_of(op.client)}: ")
+    label = f"wrong: {_words(op)}" if wrong == "wrong" else _words(op)
     if number is not None:
         text, label = f"{text}, number {number}", f"{number}. {label}"
     return Span(kind, op.start, end if op.end == FOREVER else op.end, shortened(text), shortened(label))
@@ -65,12 +77,13 @@ def key_lanes(history: Sequence[Op], key: KeyVerdict) -> Lanes:
     """The operations of one key, under the values that the longest order found gives to it."""
     ops = sorted((op for op in history if op.key == key.key), key=lambda op: op.start)
     near = _window(ops, key)
-    shown = near + [op for op in key.conflict if op not in near]
+    shown = list(dict.fromkeys([*near, *key.conflict, *key.stuck[:AROUND]]))
     begin = min((op.start for op in shown), default=0.0)
     end = max((op.end if op.end != FOREVER else op.start for op in shown), default=1.0)
     end = max(end, begin + 1e-6)
     numbers = {op: number for number, op in enumerate(key.conflict if key.why else key.order, 1)}
-    wrong = dict.fromkeys(key.conflict, "conflict") | dict.fromkeys(key.stuck, "wrong")
+    stuck = key.stuck if key.verdict == "illegal" else ()  # an undecided search has only stopped there
+    wrong = dict.fromkeys(key.conflict, "conflict") | dict.fromkeys(stuck, "wrong")
     lanes = []
     if key.order:
         name = f"key {text_of(key.key)}" if key.key else "state"

@@ -147,6 +147,8 @@ class Model:
     any_client = False
     """Whether it makes no difference which client does an operation. The search is faster then."""
     _rule = "linearizable"
+    _without_value: tuple[str, ...] = ()
+    """The operations that take nothing and return something."""
 
     def __init__(self, initial: Any = NOT_TOLD) -> None:
         if initial is not NOT_TOLD:
@@ -173,6 +175,12 @@ class Model:
             found.append(verdict)
         return Verdict(found)
 
+    def _has_answer(self, op: Op) -> bool:
+        """Whether the outcome of an operation says something that could be wrong."""
+        if op.result in ("maybe", "failed"):
+            return False
+        return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
+
     # What the search needs. The judges of this package make it faster by overriding these.
 
     def _start(self, key: bytes) -> Any:
@@ -183,10 +191,22 @@ class Model:
         """The state after an operation whose answer is known, or `IMPOSSIBLE`."""
         done = self.apply(state, op)
         if done is None:
-            return state if op.result == "refused" or op.answer is False else IMPOSSIBLE
+            return state if op.result != "ok" or op.answer is False else IMPOSSIBLE
         after, answer = done
-        right = op.answer is NOT_TOLD or answer == op.answer or frozen(answer) == op.answer
-        return after if right and op.result != "refused" else IMPOSSIBLE
+        told = op.answer
+        if op.result == "no key":
+            told = None
+        elif told is NOT_TOLD and op.op == "get" and isinstance(op.value, bytes) and op.result == "ok":
+            return after if self._got(state, op, answer) else IMPOSSIBLE
+        right = told is NOT_TOLD or answer == told or frozen(answer) == told
+        return after if right and op.result in ("ok", "no key") else IMPOSSIBLE
+
+    def _got(self, state: Any, op: Op, answer: Any) -> bool:
+        """Whether a "get", which has what it returned in `value`, got this answer. A model may also compare that by itself:
+        then it answers nothing, and refuses another value."""
+        if answer is None or answer is True:
+            return self.apply(state, replace(op, value=op.value + b"?")) is None
+        return bool(op.value == (answer if isinstance(answer, bytes) else str(answer).encode()))
 
     def _effect(self, state: Any, op: Op) -> Any:
         """The state after an operation whose outcome is unknown, if it did take effect."""

@@ -107,6 +107,10 @@ class AppendModel(Model):
             raise ValueError(f"isolation is one of {', '.join((*FORBIDDEN, 'strict serializable'))}, not {isolation!r}")
         self._rule = isolation
 
+    def _has_answer(self, op: Op) -> bool:
+        """See `Model`. Only reads show an order."""
+        return any(step.found is not None for step in steps_of(op))
+
     def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
         transactions = _Transactions(list(history), self.initial)

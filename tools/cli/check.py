@@ -15,7 +15,7 @@ from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.checker.history import Op
-    from shardkv.tools.checker.search import Model, Verdict
+    from shardkv.tools.checker.search import KeyVerdict, Model, Verdict
 
 UNKNOWN = 4
 
@@ -58,57 +58,90 @@ def check(
     as_json: bool,
 ) -> None:
     """Check whether a history of operations is linearizable, or its transactions serializable. docs/history-format.md
-    describes the file; - reads standard input. A file that ends in .edn is a history of Jepsen.
+    describes the file; - reads standard input. It may also be a history of Jepsen, as EDN or JSON, and packed with gzip.
 
     \b
     Examples: shardkv check history.jsonl --html why.html
               shardkv check history.edn --model register
-    Exit codes: 0 yes; 1 no; 2 a line is wrong; 3 the file cannot be read; 4 the search reached --steps without an answer.
-    --json: one object: verdict operations keys seconds failed ([{key verdict explained ops stuck conflict why}])
-    old_rule (true if it passes only without --strict).
+    Exit codes: 0 yes; 1 no; 2 a line is wrong, or nothing can be checked; 3 the file cannot be read; 4 the search reached
+    --steps without an answer.
+    --json: one object: verdict operations answers (how many were checked) keys seconds failed ([{key verdict explained ops
+    stuck conflict why}]) old_rule (true if it passes only without --strict).
     """
-    from shardkv.tools.checker.history import text_of
     from shardkv.tools.checker.picture import picture
-    from shardkv.tools.checker.search import headline, reasons
 
-    options = {} if isolation is None else {"isolation": isolation}
-    model = model_of(name, initial, options)
+    model = model_of(name, initial, {} if isolation is None else {"isolation": isolation})
+    if html is not None and html.exists() and history.exists() and html.samefile(history):
+        fail(f"--html {html} is the history itself: name another file", USAGE)
     ops = _read(history, model, by_key)
     began = time.monotonic()
     try:
-        verdict = model._judge(ops, steps_max=steps)
-    except (ValueError, TypeError) as error:
+        answers = sum(map(model._has_answer, ops))
+        verdict = today = model._judge(ops, steps_max=steps)
+    except (ValueError, TypeError, LookupError) as error:
         fail(f"{history}: model {name}: {error}", USAGE)
-    today = verdict
+    if not answers and verdict.verdict == "ok":
+        _without_answers(history, ops, is_own=":" in name)
     if verdict.verdict != "ok" and name == "versioned" and not strict:
         verdict = _by_old_rule(ops, model, verdict, steps)
+    sums = {"verdict": verdict.verdict, "operations": len(ops), "answers": answers, "keys": len(verdict.keys)}
     seconds = time.monotonic() - began
     if html is not None:
-        html.write_text(picture(ops, verdict, str(history)), encoding="utf-8")
+        html.write_text(picture(ops, verdict, str(history)), encoding="utf-8", errors="backslashreplace")
     if as_json:
-        failed = [
-            {
-                "key": text_of(key.key),
-                "verdict": key.verdict,
-                "explained": len(key.order),
-                "ops": key.ops,
-                "stuck": [str(op) for op in key.stuck],
-                "conflict": [str(op) for op in key.conflict],
-                "why": list(key.why),
-            }
-            for key in verdict.failed
-        ]
-        sums = {"verdict": verdict.verdict, "operations": len(ops), "keys": len(verdict.keys)}
+        failed = [_as_json(key) for key in verdict.failed]
         put_out({**sums, "seconds": round(seconds, 3), "failed": failed, "old_rule": verdict is not today})
     else:
-        for key in verdict.failed:
-            click.echo(headline(key))
-            for line in reasons(key):
-                click.echo(f"  {line}")
-        click.echo(f"{verdict.verdict}: {len(ops)} operations on {len(verdict.keys)} keys, {seconds:.2f} s")
+        _tell(verdict, ops, model, answers, seconds)
         if verdict.failed and html is None:
             click.echo("to see the operations: --html why.html")
     sys.exit({"ok": 0, "illegal": NEGATIVE}.get(verdict.verdict, UNKNOWN))
+
+
+def _without_answers(history: Path, ops: list[Op], *, is_own: bool) -> None:
+    """End the command: a history without answers is always right. Only a user's own model may refuse any operation."""
+    done = sum(op.result == "ok" for op in ops)
+    if is_own and done:
+        warn(f"warning: no operation has an answer. It was only checked that the model allows {done} operations")
+    elif not ops:
+        fail(f"{history}: nothing to check: it has no operations", USAGE)
+    else:
+        why = "none that is ok shows the state, as a read with its answer does" if done else "none has the result ok"
+        fail(f"{history}: nothing to check: of its {len(ops)} operations, {why}", USAGE)
+
+
+def _as_json(key: KeyVerdict) -> dict[str, Any]:
+    from shardkv.tools.checker.history import text_of
+
+    return {
+        "key": text_of(key.key),
+        "verdict": key.verdict,
+        "explained": len(key.order),
+        "ops": key.ops,
+        "stuck": [str(op) for op in key.stuck],
+        "conflict": [str(op) for op in key.conflict],
+        "why": list(key.why),
+    }
+
+
+def _tell(verdict: Verdict, ops: list[Op], model: Model, answers: int, seconds: float) -> None:
+    from shardkv.tools.checker.search import headline, reasons
+
+    for key in verdict.failed:
+        click.echo(headline(key))
+        for line in reasons(key):
+            click.echo(f"  {line}")
+    reads = (*model.reads, *model._without_value)
+    counts = {
+        "with an unknown outcome": sum(op.result == "maybe" for op in ops),
+        "failed": sum(op.result == "failed" for op in ops),
+        "reads without an answer": sum(
+            op.op in reads and op.result == "ok" and not model._has_answer(op) for op in ops
+        ),
+    }
+    more = "".join(f", {count} {words}" for words, count in counts.items() if count)
+    checked = f"{len(ops)} operations on {len(verdict.keys)} keys, {answers} answers checked"
+    click.echo(f"{verdict.verdict}: {checked}{more}, {seconds:.2f} s")
 
 
 def _by_old_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdict:
@@ -127,18 +160,20 @@ def _by_old_rule(ops: list[Op], model: Any, today: Verdict, steps: int) -> Verdi
 
 def _read(history: Path, model: Model, by_key: bool) -> list[Op]:
     """The operations of the file."""
-    from shardkv.tools.checker.history import BadHistory, read_history
-    from shardkv.tools.checker.jepsen import read_jepsen
+    from shardkv.tools.checker.history import BadHistory
+    from shardkv.tools.checker.history_file import read_any, text_in
+    from shardkv.user_files import BadText
 
     try:
-        with click.open_file(str(history), encoding="utf-8") as file:
-            if history.suffix == ".edn":
-                return read_jepsen(file.read(), model, by_key=by_key)
-            return list(read_history(file, model.ops))
+        with click.open_file(str(history), "rb") as file:
+            ops, notes = read_any(text_in(file), model, by_key=by_key)
     except BadHistory as error:
         fail(f"{history}: {error}", USAGE)
-    except (OSError, UnicodeDecodeError) as error:
+    except (OSError, BadText) as error:
         fail(f"{history} cannot be read: {error}", UNREACHABLE)
+    for note in notes if ops else ():
+        warn(f"warning: {note}")
+    return ops
 
 
 def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:

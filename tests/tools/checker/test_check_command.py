@@ -94,7 +94,18 @@ def test_a_line_says_all_of_an_operation(
     op: str, key: bytes, value: bytes, version: int | None, start: float, length: float, client: str
 ) -> None:
     for end, result in ((start + length, "ok"), (FOREVER, "maybe")):
-        made = Op(client, op, key, value, version, start, end, result, 3 if result == "ok" else None)
+        has_value = op == "put" or (op, result) == ("get", "ok")
+        made = Op(
+            client,
+            op,
+            key,
+            value if has_value else None,
+            None if op == "get" else version,
+            start,
+            end,
+            result,
+            3 if result == "ok" else None,
+        )
         (read,) = read_history([to_line(made)])
         assert read == made
 

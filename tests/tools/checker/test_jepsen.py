@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from shardkv.tools.checker.edn import read_edn
 from shardkv.tools.checker.history import FOREVER, NOT_TOLD, BadHistory
-from shardkv.tools.checker.jepsen import read_edn, read_jepsen
+from shardkv.tools.checker.jepsen import read_jepsen
 from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.models import RegisterModel
 from shardkv.tools.checker.transactions import AppendModel
