@@ -62,6 +62,8 @@ def slow(run: Runner) -> None:
     run("chaos --list --json")
     run("chaos --cycles 1 --faults kill --seed 1 --groups 1 --clients 2 --report report --json")
     run("chaos --sum report --json")
+    forgets = "--system tests.tools.chaos.test_servers:Forgets --faults kill-one --cycles 2"
+    run(f"chaos {forgets} --seed 1 --report lost --json", "a violation", PYTHONPATH=str(ROOT))
     run("chaos --faults none-such --cycles 1", "wrong option")
     Path("work").mkdir()
     with pytest.MonkeyPatch.context() as change:

@@ -53,6 +53,8 @@ class Arena:
     dead: set[str] = field(default_factory=set)
     metrics: dict[str, list[float]] = field(default_factory=dict)
     """What the faults have measured, by name."""
+    _hit: set[str] = field(default_factory=set, init=False)
+    """The members that were killed, stopped or sent a signal in this step."""
 
     # --- who is there ------------------------------------------------------------------------------------------------
 
@@ -118,6 +120,7 @@ class Arena:
         """Kill these members, and wait until they are gone."""
         members = [self.member(name) for name in names]
         self.dead.update(member.name for member in members)
+        self._hit.update(member.name for member in members)
         for member in members:
             await call(self.system.kill, member)
         for member in members:
@@ -138,6 +141,7 @@ class Arena:
         if not member.process.is_running():
             raise ProcessError(f"{name} does not run")
         self.dead.add(name)
+        self._hit.add(name)
         await call(self.system.stop, member)
         if not await member.process.wait_ended(STOPPED_S):
             await self.kill([name])
@@ -165,6 +169,7 @@ class Arena:
 
     def signal(self, name: str, number: signal.Signals) -> None:
         """Send a signal."""
+        self._hit.add(name)
         self.process(name).signal(number)
 
     async def wait_dead(self, name: str, limit_s: float) -> bool:

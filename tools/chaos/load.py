@@ -230,6 +230,8 @@ class JudgedWorkload(Workload):
         self._file = file
         self._model = model
         self._recorder = History()
+        self._answered_by: dict[tuple[str, float], str] = {}
+        """Of a `System`: the member that an operation went to, by its client and start."""
 
     def history(self) -> Sequence[Op]:
         """See `Workload`."""
@@ -278,7 +280,7 @@ class KvWorkload(JudgedWorkload):
         async with self._connect(client, shape.deadline_s) as kv:
             while True:
                 key = await self._think(client, shape.keys)
-                await self._operate(client, self._drawn(client, kv, key, seen), seen)
+                await self._operate(client, kv, self._drawn(client, kv, key, seen), seen)
 
     @staticmethod
     def _connect(client: LoadClient, deadline_s: float) -> AbstractAsyncContextManager[Kv]:
@@ -298,7 +300,7 @@ class KvWorkload(JudgedWorkload):
             return _Asked("put", key, lambda: _written(kv.put(key, value, version)), value, version)
         return _Asked("delete", key, lambda: _written(kv.delete(key, version)), None, version)
 
-    async def _operate(self, client: LoadClient, asked: _Asked, seen: Versions) -> str:
+    async def _operate(self, client: LoadClient, kv: Kv, asked: _Asked, seen: Versions) -> str:
         """Do it and record it; how it came out, in the words of the history."""
         begun = client.meter.begin(client.name)
         number = self._recorder.begin(client.name, asked.op, asked.key, begun, value=asked.value, version=asked.version)
@@ -319,6 +321,8 @@ class KvWorkload(JudgedWorkload):
             pass
         answered = result not in ("maybe", "failed")
         now = client.meter.end(client.name, write=asked.op != "get" and result == "ok", answered=answered)
+        if isinstance(kv, SystemClient):
+            self._answered_by[client.name, begun] = kv._member
         self._end(number, now, result, value=found, version=version)
         return result
 
@@ -328,7 +332,7 @@ class KvWorkload(JudgedWorkload):
         wrong: list[str] = []
         async with self._connect(client, FINAL_S) as kv:
             for key in sorted({op.key for op in self._recorder.ops}):
-                if await self._operate(client, _read(kv, key), {}) not in ("ok", "no key"):
+                if await self._operate(client, kv, _read(kv, key), {}) not in ("ok", "no key"):
                     wrong.append(f"key {key.decode()} cannot be read at the end")
         return await self._judge_history() + wrong
 
@@ -377,6 +381,7 @@ class ObjectWorkload(JudgedWorkload):
         except Unavailable:
             result = "failed"
         now = client.meter.end(client.name, write=name not in self._reads, answered=result == "ok")
+        self._answered_by[client.name, begun] = server._member
         # Many clients return nothing from an operation that writes a value.
         self._end(number, now, result, answer=NOT_TOLD if result != "ok" or (values and answer is None) else answer)
 

@@ -7,6 +7,7 @@ again in another order. The order depends only on the seed, not on what happens.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
@@ -41,6 +42,8 @@ class Band:
     ended: float = 0.0
     back: float = 0.0
     missed: str = ""
+    _members: tuple[str, ...] = field(default=(), init=False)
+    """Those that the faults have hit."""
 
 
 @dataclass
@@ -113,17 +116,21 @@ class Nemesis:
 
     async def _step(self, faults: tuple[Fault, ...], rng: Random) -> None:
         band = Band(tuple(fault.name for fault in faults), "", self._now())
+        self.arena._hit.clear()
         try:
-            await self._strike(band, faults, rng)
-        except* NotStruck as group:
-            band.missed = str(leaves(group)[0])
-        band.ended = self._now()
-        try:
+            try:
+                await self._strike(band, faults, rng)
+            except* NotStruck as group:
+                band.missed = str(leaves(group)[0])
+            band.ended = self._now()
             await self.arena.converge()
         except* NotConverged as group:
             raise NotConverged(f"{' and '.join(band.faults)} ({band.text}): {leaves(group)[0]}") from group
         finally:
             band.back = self._now()
+            band.ended = band.ended or band.back
+            named = {*re.findall(r"[\w.-]*\w", band.text), *self.arena._hit}
+            band._members = tuple(name for name in self.arena.names() if name in named)
             self._count(band, faults)
         await trio.sleep(rng.uniform(*self._pause_s))
 

@@ -12,6 +12,7 @@ from typing import Any
 
 from shardkv.raftlog.machine import StateMachine
 from shardkv.tools.chaos.load import Meter
+from shardkv.tools.chaos.moments import Moment
 from shardkv.tools.chaos.nemesis import Band, Tally
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import System
@@ -70,6 +71,12 @@ class ChaosOutcome:
     lasted_s: float = 0.0
     judged: str = ""
     """What was compared at the end, in words."""
+    _moments: list[Moment] = field(default_factory=list, init=False)
+
+
+def where_to_look(outcome: ChaosOutcome) -> list[str]:
+    """The lines that follow the findings."""
+    return [line for moment in outcome._moments for line in moment.lines(outcome.bands)]
 
 
 def summary(outcome: ChaosOutcome) -> dict[str, Any]:
@@ -87,6 +94,7 @@ def summary(outcome: ChaosOutcome) -> dict[str, Any]:
         "replicas": plan.layout.replicas,
         "clients": plan.clients,
         "findings": outcome.findings,
+        "where": [moment.as_json(outcome.bands) for moment in outcome._moments],
         "cycles": dict(sorted(outcome.tally.faults.items())),
         "pairs": dict(sorted(outcome.tally.pairs.items())),
         "missed": dict(sorted(outcome.tally.missed.items())),

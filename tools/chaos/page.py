@@ -8,7 +8,7 @@ from typing import Any
 from shardkv.tools.chaos.faults import every_fault
 from shardkv.tools.chaos.load import Second
 from shardkv.tools.chaos.nemesis import Band
-from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, summary
+from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, summary, where_to_look
 from shardkv.tools.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Lines, Page, Span
 
 POINTS_MAX = 600
@@ -42,7 +42,8 @@ def page(outcome: ChaosOutcome) -> str:
         _steps(outcome.bands),
     ]
     title = f"shardkv chaos, seed {outcome.plan.seed}"
-    return Page(title, blocks, text, outcome.verdict, outcome.verdict != PASSED, outcome.findings).html()
+    notes = [*outcome.findings, *where_to_look(outcome)]
+    return Page(title, blocks, text, outcome.verdict, outcome.verdict != PASSED, notes).html()
 
 
 def _charts(seconds: Sequence[Second]) -> Iterator[Lane]:

@@ -9,7 +9,7 @@ import json
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -20,8 +20,18 @@ from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
 from shardkv.tools.chaos.faults import Fault, Kind, NotStruck, chosen_faults, random_move
-from shardkv.tools.chaos.load import Bulk, KvWorkload, LoadClient, Meter, WatchesAndLocks, Workload, usual_workload
+from shardkv.tools.chaos.load import (
+    Bulk,
+    JudgedWorkload,
+    KvWorkload,
+    LoadClient,
+    Meter,
+    WatchesAndLocks,
+    Workload,
+    usual_workload,
+)
 from shardkv.tools.chaos.machine import MachineCluster, MachineSystem
+from shardkv.tools.chaos.moments import Moment, moments_of
 from shardkv.tools.chaos.nemesis import PAUSE_S, SYSTEM_PAUSE_S, Band, Nemesis
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
@@ -46,6 +56,8 @@ class _Run:
     tell: Callable[[str], None]
     bulk: Bulk | None = None
     watches: WatchesAndLocks | None = None
+    timed: set[str] = field(default_factory=set)
+    """The findings that have their moment."""
 
     def client(self, name: str, routes: dict[str, str], number: int = 0) -> LoadClient:
         system, rng = self.arena.system, Random(f"{self.plan.seed} {name}")
@@ -116,7 +128,17 @@ class _Run:
                 continue  # one group has left at the moment
             self.outcome.moves += 1
 
+    def note_moments(self, from_s: float) -> None:
+        """The findings that are new have come about since then."""
+        lines = [*self.arena.findings, *(self.watches._wrong if self.watches else ()), *self.outcome.findings]
+        for line in dict.fromkeys(lines):
+            if line not in self.timed:
+                self.timed.add(line)
+                self.outcome._moments.append(Moment(line.partition("\n")[0], from_s, self.meter.now()))
+
     def _told(self, band: Band) -> None:
+        before = self.outcome.bands[-2:-1]
+        self.note_moments(before[0].back if before else 0.0)
         how = f"missed: {band.missed}" if band.missed else f"back after {band.back - band.ended:.1f} s"
         self.tell(f"{band.begun:7.1f} s  {' + '.join(band.faults)}: {band.text or '-'}; {how}")
 
@@ -124,7 +146,11 @@ class _Run:
         """Ask the workload, and then the system itself, which may end its members for that."""
         findings = self.outcome.findings
         self.tell("reading everything back, and judging the history")
+        self.note_moments(self.outcome.bands[-1].back if self.outcome.bands else 0.0)
         findings += await self.workload.judge(self.client("judge", {}))
+        if isinstance(self.workload, JudgedWorkload) and (verdict := self.workload.verdict) and verdict.failed:
+            self.outcome._moments += moments_of(verdict, self.workload._answered_by)
+            self.timed.update(line for line in findings if line == str(verdict) or line.startswith("wrong keys: "))
         if self.bulk is not None:
             self.outcome.bulk_bytes = self.bulk.written_bytes
             findings += await self.bulk.judge(self.client("bulk judge", {}))
@@ -134,6 +160,7 @@ class _Run:
         findings += await call(self.arena.system.check) or []
         self.outcome.judged = self.arena.system.checked or f"{len(self.workload.history())} operations judged"
         self.arena.look_at_the_ended()
+        self.note_moments(0.0)  # only the end shows these, so any fault may be the cause
 
 
 async def run_chaos(
@@ -172,6 +199,7 @@ async def run_chaos(
             outcome.verdict = NO_CONVERGENCE
             outcome.findings += map(str, leaves(group))
             outcome.lasted_s = outcome.lasted_s or meter.now()
+            this.note_moments(outcome.bands[-1].begun if outcome.bands else 0.0)
         outcome.findings += arena.findings
     if outcome.findings and outcome.verdict == PASSED:
         outcome.verdict = VIOLATION

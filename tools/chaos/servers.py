@@ -127,6 +127,8 @@ class SystemClient:
         self._back_at = inf
         self._deadline_s = deadline_s
         self._client: Any = None
+        self._member = ""
+        """The name of the member that was asked last."""
 
     async def get(self, key: bytes) -> tuple[bytes, None]:
         """Try until there is an answer. Raises `NoKey`, and `Unavailable` after the deadline."""
@@ -176,6 +178,7 @@ class SystemClient:
     async def _connect(self) -> Any:
         place = self._tries % len(self._members)
         self._tries += 1
+        self._member = self._members[place].name
         self._back_at = trio.current_time() + AWAY_S if place else inf
         try:
             return await call(self.system.client, self._members[place])

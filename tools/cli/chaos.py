@@ -97,9 +97,9 @@ def chaos(
     Exit codes: 0 nothing wrong, 1 a violation, 3 the servers did not start, 5 they did not recover from a fault.
     --json: verdict seed system lasted_s controllers groups replicas clients findings cycles pairs missed skipped
     acknowledged_writes answered_reads failed moves bulk_mb snapshots latency_s seconds_without_a_write measured judged
-    report; with --list an object per fault: name kind what needs missing; with --sum the sums: verdict runs lasted_s
-    acknowledged_writes answered_reads failed moves seconds_without_a_write cycles pairs missed verdicts skipped measured
-    findings.
+    report where ([{what from_s to_s faults members answered_by}]); with --list an object per fault: name kind what needs
+    missing; with --sum the sums: verdict runs lasted_s acknowledged_writes answered_reads failed moves
+    seconds_without_a_write cycles pairs missed verdicts skipped measured findings.
     """
     from shardkv.tools.chaos.faults import UnknownFault, chosen_faults
     from shardkv.tools.chaos.system import NoSystem, load_system
@@ -211,7 +211,7 @@ class _Status:
 
 
 def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
-    from shardkv.tools.chaos.outcome import summary
+    from shardkv.tools.chaos.outcome import summary, where_to_look
 
     found: dict[str, Any] = {**summary(outcome), "report": str(folder)}
     if as_json:
@@ -226,7 +226,7 @@ def _tell(outcome: ChaosOutcome, folder: Path, as_json: bool) -> None:
         f"{own if outcome.plan.system is None else ''}"
         f"{sum(found['cycles'].values())} faults struck; {found['judged'] or 'nothing could be judged'}"
     )
-    for line in "\n".join(outcome.findings).splitlines():
+    for line in "\n".join([*outcome.findings, *where_to_look(outcome)]).splitlines():
         click.echo(f"  {line}")
     for name, why in outcome.skipped.items():
         click.echo(f"  skipped: {name} {why}")

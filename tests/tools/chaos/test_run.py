@@ -74,6 +74,8 @@ def test_a_peer_that_dies_without_a_fault_is_a_violation_and_all_directories_are
     assert any("server-1-0 ended by itself" in line for line in outcome.findings)
     assert findings_in([tmp_path / "cluster" / name for name in ("server-0-0", "server-1-0")]) == {}
     assert "ended by itself" in page(outcome)
+    first = json.loads((tmp_path / "report.json").read_text())["where"][0]
+    assert "ended by itself" in first["what"] and first["faults"] == ["pause-leader"]
 
 
 class Forger(KvWorkload):

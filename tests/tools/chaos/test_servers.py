@@ -95,6 +95,8 @@ def played(folder: Path, system: type[System], **plan: object) -> ChaosOutcome:
 def test_a_server_that_forgets_is_caught(tmp_path: Path) -> None:
     outcome = played(tmp_path, Forgets, faults="kill-one")
     assert outcome.verdict == "violation" and any("illegal" in line for line in outcome.findings)
+    where = json.loads((tmp_path / "report.json").read_text())["where"]
+    assert where and all(one["faults"] == ["kill-one"] and one["members"] and one["answered_by"] for one in where)
 
 
 @pytest.mark.process

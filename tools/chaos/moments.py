@@ -1,0 +1,64 @@
+"""Where to look after a violation: when it happened, the faults of that time, and the members that they hit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from shardkv.tools.chaos.nemesis import Band
+from shardkv.tools.checker.history import FOREVER
+from shardkv.tools.checker.search import EXPLAINED, Verdict, headline
+
+STEPS_SHOWN = 5
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A finding, and between which times it came about. `answered_by` are the members that gave the answers, if known."""
+
+    what: str
+    from_s: float
+    to_s: float
+    answered_by: tuple[str, ...] = ()
+
+    def steps(self, bands: Sequence[Band]) -> list[Band]:
+        """The steps of that time, with their recovery. If there was none, the last one before it."""
+        before = [band for band in bands if band.begun <= self.to_s and (band.text or not band.missed)]
+        return [band for band in before if band.back >= self.from_s] or before[-1:]
+
+    def as_json(self, bands: Sequence[Band]) -> dict[str, Any]:
+        """An item of `where` in the report."""
+        steps = self.steps(bands)
+        return {
+            "what": self.what,
+            "from_s": round(self.from_s, 3),
+            "to_s": round(self.to_s, 3),
+            "faults": list(dict.fromkeys(name for band in steps for name in band.faults)),
+            "members": sorted({name for band in steps for name in band._members}),
+            "answered_by": list(self.answered_by),
+        }
+
+    def lines(self, bands: Sequence[Band]) -> Iterator[str]:
+        """The same in words."""
+        by = f", answered by {', '.join(self.answered_by)}" if self.answered_by else ""
+        yield f"where to look, from {self.from_s:.2f} to {self.to_s:.2f} s{by}: {self.what}"
+        steps = self.steps(bands)
+        if not steps:
+            yield "  no fault had begun"
+        if len(steps) > STEPS_SHOWN:
+            yield f"  {len(steps) - STEPS_SHOWN} earlier faults in that time are in report.html"
+        for band in steps[-STEPS_SHOWN:]:
+            hit = ", ".join(name for name in band._members if name not in band.text)
+            last = "the last fault before it, " if band.back < self.from_s else ""
+            whom = f"{band.text} ({hit})" if hit else band.text
+            yield f"  {last}{band.begun:.2f} to {band.back:.2f} s: {' + '.join(band.faults)}: {whom}"
+
+
+def moments_of(verdict: Verdict, answered_by: Mapping[tuple[str, float], str]) -> Iterator[Moment]:
+    """One for each of the first wrong keys. `answered_by` has the member of an operation, by its client and start."""
+    for key in [key for key in verdict.failed if key.verdict == "illegal"][:EXPLAINED]:
+        if ops := key.conflict or (*key.order[-1:], *key.stuck):
+            members = {answered_by.get((op.client, op.start), "") for op in ops} - {""}
+            end_s = max(op.start if op.end == FOREVER else op.end for op in ops)
+            yield Moment(headline(key), min(op.start for op in ops), end_s, tuple(sorted(members)))
