@@ -12,7 +12,7 @@ import trio
 
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
-from shardkv.peer.status import BriefStatus, Levels, PeerInfo, PeerStatus, PortStatus
+from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
 from shardkv.protocol import Code, Method, bad_request, checked_level, error
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.levels import Level, NotRaised
@@ -85,18 +85,20 @@ def refuse_unknown(request: Request) -> None:
 
 
 class Admin:
-    """Answers these calls for one peer. `port` gives the status of its TCP port."""
+    """Answers these calls for one peer. `port` gives the status of its TCP port, and `host` that of its other tasks."""
 
     def __init__(
         self,
         replica: Replica,
         port: Callable[[], dict[str, Any]],
+        host: Callable[[], HostStatus],
         views: DiskViews,
         stop: trio.Event,
         tasks: trio.Nursery,
     ) -> None:
         self._replica = replica
         self._port = port
+        self._host = host
         self._views = views
         self._stop = stop
         self._tasks = tasks
@@ -149,6 +151,7 @@ class Admin:
         return {
             **self._info(),
             **replica.status(),
+            **self._host(),
             "commits": sum(engine.last_txnid() for engine in replica.engines),
             "map_used_bytes": replica.engines[-1].info().used_bytes,
             "commit_s": replica.writers[0][0].commit_s,

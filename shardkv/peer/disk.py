@@ -175,6 +175,7 @@ async def watch_disk(
     trouble: Callable[[str], Any],
     fatal: Callable[[BaseException], Any],
     shrink: Callable[[], Any] = lambda: None,
+    on_free: Callable[[int], Any] = lambda free_bytes: None,
 ) -> None:
     """Check the disk until the peer ends.
 
@@ -184,6 +185,7 @@ async def watch_disk(
     * `fatal`: told why the peer must end: a commit does not return, or the directory is gone. Then the function
       returns.
     * `shrink`: called when shrinking an engine would free enough space.
+    * `on_free`: told at each look how many bytes the engines can still grow.
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
     patience = [(writer, StallDetector(limit_s, LOOK_S)) for writer, limit_s in writers]
@@ -191,7 +193,8 @@ async def watch_disk(
     looked = trio.current_time()
     while True:
         try:
-            before, short = short, shortage([monitor.look() for monitor in monitors])
+            spaces = [monitor.look() for monitor in monitors]
+            before, short = short, shortage(spaces)
             for writer, one in patience:
                 one.look(None if writer.busy_since is None else writer.finished)
         except CommitStalled as error:
@@ -200,6 +203,7 @@ async def watch_disk(
         except OSError as error:
             fatal(StoreError(f"{directory} is gone: {error.strerror}"))
             return
+        on_free(min((min(space.map_free_bytes, space.disk_free_bytes) for space in spaces), default=0))
         if short != before:
             on_shortage(short)
         if bool(short) != bool(before):

@@ -26,6 +26,7 @@ from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
 from shardkv.protocol import NEEDS
 from shardkv.raftlog.authors import OPERATOR, PEER
@@ -101,7 +102,9 @@ class _Host:
         self._access = _access_of(settings)
         self._limits = ServerLimits(**settings.limits)
         self._views = DiskViews(settings.view_command, settings.directory)
-        self._admin = Admin(replica, lambda: self._port.status(), self._views, stop, tasks)
+        self._tokens: TokenWatch | None = None
+        self._free_bytes: int | None = None
+        self._admin = Admin(replica, lambda: self._port.status(), self._status, self._views, stop, tasks)
         self._server = GroupServer(
             replica.node, replica.machine, settings.address_of, self._not_for_the_group, _authors_of(settings)
         )
@@ -129,7 +132,8 @@ class _Host:
         replica, settings, tasks = self._replica, self._replica.settings, self._tasks
         if self._access is not None:
             controllers = ControllerCaller(replica.rpc, settings.controllers, rng=SystemRandom())
-            tasks.start_soon(TokenWatch(self._access, controllers, settings.directory, self._port.check_tokens).run)
+            self._tokens = TokenWatch(self._access, controllers, settings.directory, self._port.check_tokens)
+            tasks.start_soon(self._tokens.run, replica.trouble)
         if settings.metrics is not None:
             await tasks.start(MetricsServer(self._admin.brief_status, self._records).serve, settings.metrics)
         address = await tasks.start(self._port.serve, settings.listen)
@@ -143,6 +147,14 @@ class _Host:
         tasks.start_soon(self._stop_when, self._stop)
         tasks.start_soon(self._stop_when, replica.shrink)
         await replica.run(tasks)
+
+    def _status(self) -> HostStatus:
+        status: HostStatus = {}
+        if self._tokens is not None:
+            status["controllers_unheard_s"] = round(self._tokens.unheard_s(), 3)
+        if self._free_bytes is not None:
+            status["free_bytes"] = self._free_bytes
+        return status
 
     def _not_for_the_group(self, request: Request) -> None:
         if not self._admin.on_request(request) and not (
@@ -178,7 +190,11 @@ class _Host:
             trouble=replica.trouble,
             fatal=replica.fatal,
             shrink=replica.ask_to_shrink,
+            on_free=self._note_free,
         )
+
+    def _note_free(self, free_bytes: int) -> None:
+        self._free_bytes = free_bytes
 
     async def _stop_when(self, stop: trio.Event) -> None:
         await stop.wait()

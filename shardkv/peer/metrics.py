@@ -1,6 +1,6 @@
 """The status of a peer for monitors, over HTTP. It is off unless `metrics` in the peer's settings has an address.
 
-    GET /metrics   figures in the format OpenMetrics, for Prometheus and others
+    GET /metrics   figures in the format OpenMetrics, or in Prometheus' text format if the caller prefers that
     GET /livez     200 while the peer runs
     GET /readyz    200 if the peer can do its work, else 503 with the reason
 
@@ -17,7 +17,7 @@ from typing import Any
 import trio
 
 from shardkv.machine.shards import ShardRecord
-from shardkv.peer.status import BriefStatus
+from shardkv.peer.status import BriefStatus, Follower, Member, Problem, failures_survived
 
 REQUEST_BYTES, REQUEST_S = 8 << 10, 5.0
 """The longest request, and how many seconds it may take with its answer."""
@@ -27,60 +27,105 @@ SHARDS_AT_ONCE = 32
 """So many shards are counted in one step of the event loop."""
 TEXT = "text/plain; charset=utf-8"
 OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+SEEN_BY_A_LEADER = (Problem.BEHIND, Problem.CUT_OFF, Problem.DIVERGED, Problem.RECOVERING)
 
 Sample = tuple[Mapping[str, Any], float]
+Family = tuple[str, str, str, list[Sample]]
+"""The name, type, description and samples of a figure."""
 
 
-def _families(
-    status: BriefStatus, shards: Mapping[str, int], keys: int
-) -> Iterator[tuple[str, str, str, list[Sample]]]:
-    """(name, type, description, samples) of each figure."""
+def _one(value: float) -> list[Sample]:
+    """The samples of a figure without labels."""
+    return [({}, value)]
 
-    def one(value: float) -> list[Sample]:
-        return [({}, value)]
 
+def _families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iterator[Family]:
     port = status["port"]
     named = {"name": status["name"], "cluster": status["cluster"], "gid": status["gid"], "peer": status["peer"]}
     yield "shardkv_peer", "info", "Who this peer is.", [(named, 1)]
-    yield "shardkv_healthy", "gauge", "1 if the peer can do its part.", one(status["health"] == "ok")
-    yield "shardkv_leader", "gauge", "1 if it leads its group.", one(status["role"] == "leader")
-    yield "shardkv_term", "gauge", "Its Raft term.", one(status["term"])
-    yield "shardkv_commit_index", "gauge", "The last log entry known to be committed.", one(status["commit"])
-    yield "shardkv_applied_index", "gauge", "The last log entry applied.", one(status["applied"][1])
-    yield "shardkv_last_index", "gauge", "The last log entry.", one(status["last"][1])
-    yield "shardkv_log_bytes", "gauge", "Size of the log.", one(status["log_bytes"])
-    yield "shardkv_state_bytes", "gauge", "Size of the state on the disk.", one(status["map_used_bytes"])
-    yield "shardkv_pending_bytes", "gauge", "Changes that are not in state/ yet.", one(status["pending_bytes"])
-    yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", one(status["no_space"])
-    yield "shardkv_snapshots", "counter", "Snapshots installed.", one(status["snapshots"])
-    yield "shardkv_disk_commits", "counter", "Commits to the disk.", one(status["commits"])
-    yield "shardkv_commit_seconds", "gauge", "How long the last commits took on average.", one(status["commit_s"])
-    yield "shardkv_messages_sent", "counter", "Messages to other peers.", one(status["messages_sent"])
+    yield "shardkv_healthy", "gauge", "1 if the peer can do its part.", _one(status["health"] == "ok")
+    yield "shardkv_leader", "gauge", "1 if it leads its group.", _one(status["role"] == "leader")
+    yield "shardkv_term", "gauge", "Its Raft term.", _one(status["term"])
+    yield "shardkv_commit_index", "gauge", "The last log entry known to be committed.", _one(status["commit"])
+    yield "shardkv_applied_index", "gauge", "The last log entry applied.", _one(status["applied"][1])
+    yield "shardkv_last_index", "gauge", "The last log entry.", _one(status["last"][1])
+    yield "shardkv_log_bytes", "gauge", "Size of the log.", _one(status["log_bytes"])
+    yield "shardkv_state_bytes", "gauge", "Size of the state on the disk.", _one(status["map_used_bytes"])
+    yield "shardkv_pending_bytes", "gauge", "Changes that are not in state/ yet.", _one(status["pending_bytes"])
+    yield "shardkv_no_space", "gauge", "1 if only deletes are accepted.", _one(status["no_space"])
+    yield "shardkv_snapshots", "counter", "Snapshots installed.", _one(status["snapshots"])
+    yield "shardkv_disk_commits", "counter", "Commits to the disk.", _one(status["commits"])
+    yield "shardkv_commit_seconds", "gauge", "How long the last commits took on average.", _one(status["commit_s"])
+    yield "shardkv_messages_sent", "counter", "Messages to other peers.", _one(status["messages_sent"])
     yield "shardkv_shards", "gauge", "Shards by state.", [({"state": key}, shards[key]) for key in sorted(shards)]
-    yield "shardkv_keys", "gauge", "Keys in its shards.", one(keys)
-    yield "shardkv_connections", "gauge", "Open connections.", one(port["connections"])
-    yield "shardkv_clients", "gauge", "Connected clients.", one(port["clients"])
-    yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", one(port["waiting"])
-    yield "shardkv_refused_connections", "counter", "Connections that were refused.", one(port["refused"])
+    yield "shardkv_keys", "gauge", "Keys in its shards.", _one(keys)
+    yield "shardkv_connections", "gauge", "Open connections.", _one(port["connections"])
+    yield "shardkv_clients", "gauge", "Connected clients.", _one(port["clients"])
+    yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", _one(port["waiting"])
+    yield "shardkv_refused_connections", "counter", "Connections that were refused.", _one(port["refused"])
     cut: list[Sample] = [({"why": why}, count) for why, count in sorted(port["cut"].items())]
     yield "shardkv_cut_connections", "counter", "Connections that ended because of a limit.", cut
-    yield "shardkv_requests", "counter", "Requests answered.", one(port["answered"])
-    yield "shardkv_request_seconds", "counter", "Time that all of them took together.", one(port["answered_s"])
+    yield "shardkv_requests", "counter", "Requests answered.", _one(port["answered"])
+    yield "shardkv_request_seconds", "counter", "Time that all of them took together.", _one(port["answered_s"])
     if port["certificate"] is not None:
         about = "When its certificate or its authority's expires, in unix time."
-        yield "shardkv_certificate_expiry_seconds", "gauge", about, one(port["certificate"]["expires_s"])
+        yield "shardkv_certificate_expiry_seconds", "gauge", about, _one(port["certificate"]["expires_s"])
+    if "controllers_unheard_s" in status:
+        about = "Time since the controllers last told it the tokens."
+        yield "shardkv_controllers_unheard_seconds", "gauge", about, _one(status["controllers_unheard_s"])
+    if "free_bytes" in status:
+        yield "shardkv_free_bytes", "gauge", "How much its databases can still grow.", _one(status["free_bytes"])
+    yield from _of_the_group(status)
 
 
-def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int) -> str:
-    """The status of a peer as OpenMetrics. `shards` has the number of its shards in each state."""
+def _of_the_group(status: BriefStatus) -> Iterator[Family]:
+    """Only a leader knows how the other members are."""
+    me = status["peer"]
+    members = [Member(*row) for row in status.get("members", [[me, True, None]])]
+    voters = {member.peer for member in members if member.votes}
+    yield "shardkv_has_leader", "gauge", "1 if it leads, or hears a leader.", _one(status["leader"] is not None)
+    yield "shardkv_voters", "gauge", "Voters of its group.", _one(len(voters))
+    if status["role"] != "leader":
+        return
+    own = Problem.DIVERGED if str(me) in status.get("diverged", ()) else None
+    own = Problem.RECOVERING if status.get("needs_snapshot") else own
+    seen = sorted([Follower(me, own, 0), *(Follower(*row) for row in status.get("followers", ()))])
+    spare = failures_survived(len(voters), sum(it.peer in voters and it.problem is None for it in seen))
+    yield "shardkv_survives_failures", "gauge", "How many more voters of its group may fail.", _one(max(0, spare))
+    lags: list[Sample] = [({"member": it.peer}, it.lag) for it in seen]
+    yield "shardkv_member_lag_entries", "gauge", "Committed entries that a member lacks.", lags
+    problems: list[Sample] = [
+        ({"member": it.peer, "problem": problem}, it.problem == problem) for it in seen for problem in SEEN_BY_A_LEADER
+    ]
+    yield "shardkv_member_problem", "gauge", "1 if a member has this problem.", problems
+
+
+def metrics_text(status: BriefStatus, shards: Mapping[str, int], keys: int, kind: str = OPEN_METRICS) -> str:
+    """The status of a peer as `OPEN_METRICS` or `PROMETHEUS_TEXT`. `shards` has the number of its shards in each state.
+    The samples are the same in both. The second names a family as its samples, and has no type info."""
     lines = []
-    for name, kind, about, samples in _families(status, shards, keys):
-        lines += [f"# TYPE {name} {kind}", f"# HELP {name} {about}"]
-        end = {"counter": "_total", "info": "_info"}.get(kind, "")
+    for family, of_type, about, samples in _families(status, shards, keys):
+        name = family + {"counter": "_total", "info": "_info"}.get(of_type, "")
+        if kind == PROMETHEUS_TEXT:
+            family, of_type = name, "gauge" if of_type == "info" else of_type
+        lines += [f"# TYPE {family} {of_type}", f"# HELP {family} {about}"]
         for labels, value in samples:
             inside = ",".join(f'{key}="{text}"' for key, text in labels.items())
-            lines.append(f"{name}{end}{{{inside}}} {value:g}" if inside else f"{name}{end} {float(value):.17g}")
-    return "\n".join([*lines, "# EOF\n"])
+            lines.append(f"{name}{{{inside}}} {float(value):.17g}" if inside else f"{name} {float(value):.17g}")
+    return "\n".join([*lines, "# EOF\n" if kind == OPEN_METRICS else ""])
+
+
+def format_asked(head: bytes) -> str:
+    """The format that the header Accept of a request prefers. Programs that name neither expect OpenMetrics."""
+    weights = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
+    for line in head.decode("latin-1").lower().split("\r\n"):
+        for choice in line.removeprefix("accept:").split(",") if line.startswith("accept:") else ():
+            media, *parameters = (part.strip() for part in choice.split(";"))
+            with suppress(KeyError, ValueError):
+                weight = next((float(text[2:]) for text in parameters if text.startswith("q=")), 1.0)
+                weights[media] = max(weights[media], weight)
+    return PROMETHEUS_TEXT if weights["text/plain"] > weights["application/openmetrics-text"] else OPEN_METRICS
 
 
 def reason_against(status: BriefStatus) -> str:
@@ -114,13 +159,14 @@ class MetricsServer:
                 del self._callers[oldest]
                 oldest.cancel()
             try:
-                if request := await _request(stream):
-                    await stream.send_all(await self._reply(*request))
+                head = await _head(stream)
+                if request := request_line(head):
+                    await stream.send_all(await self._reply(*request, format_asked(head)))
             finally:
                 self._callers.pop(scope, None)
         await trio.aclose_forcefully(stream)
 
-    async def _metrics(self) -> str:
+    async def _metrics(self, kind: str) -> str:
         """The peer does other work in between, so that many shards do not hold it for long."""
         shards, keys, first = Counter[str](), 0, 0
         while records := self._records(slice(first, first + SHARDS_AT_ONCE)):
@@ -128,14 +174,14 @@ class MetricsServer:
             keys += sum(record.rows for record in records)
             first += SHARDS_AT_ONCE
             await trio.lowlevel.checkpoint()
-        return metrics_text(self._status(), shards, keys)
+        return metrics_text(self._status(), shards, keys, kind)
 
-    async def _reply(self, method: str, path: str) -> bytes:
+    async def _reply(self, method: str, path: str, asked: str) -> bytes:
         code, kind, text = "200 OK", TEXT, "ok\n"
         if method not in ("GET", "HEAD"):
             code, text = "405 Method Not Allowed", "only GET\n"
         elif path == "/metrics":
-            kind, text = OPEN_METRICS, await self._metrics()
+            kind, text = asked, await self._metrics(asked)
         elif path == "/readyz":
             if why := reason_against(self._status()):
                 code, text = "503 Service Unavailable", f"{why}\n"
@@ -146,15 +192,15 @@ class MetricsServer:
         return head.encode() + (b"" if method == "HEAD" else body)
 
 
-async def _request(stream: trio.SocketStream) -> tuple[str, str] | None:
-    """Read the method and the path of a request. Returns None if this is not HTTP/1."""
+async def _head(stream: trio.SocketStream) -> bytes:
+    """Read the head of a request. Empty if it is too long, or cut off."""
     data = b""
     while b"\r\n\r\n" not in data:
         more = await stream.receive_some(REQUEST_BYTES)
         data += more
         if not more or len(data) > REQUEST_BYTES:
-            return None
-    return request_line(data)
+            return b""
+    return data.partition(b"\r\n\r\n")[0]
 
 
 def request_line(data: bytes) -> tuple[str, str] | None:

@@ -20,6 +20,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.admin import answer_replace, answer_upgrade
 from shardkv.peer.disk import STATE_STALL_S, open_disk
 from shardkv.peer.exports import ExportKeeper
+from shardkv.peer.followers import FollowerWatch
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
@@ -168,6 +169,7 @@ class RaftReplica(Replica):
         self.envelopes = self.node.at_once(self.node.deliver)
         self.level = GroupLevel(self.node, lambda peer: self._offered(peer))
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
+        self._followers = FollowerWatch(self.node)
         self._forming = Formation(self.node, disk_ids, self._ask_disk_ids)
 
     def _report_recovered(self, initial: InitialState, config_of: ConfigOf) -> None:
@@ -282,6 +284,11 @@ class RaftReplica(Replica):
                 "found": scrub.found,
                 "repaired": scrub.repaired,
             },
+            "members": [
+                [peer, status.membership.is_voter(peer), self.settings.address_of(peer)]
+                for peer in sorted(status.membership.peers)
+            ],
+            "followers": [list(follower) for follower in self._followers.followers()],
         }
 
     # --- its work ----------------------------------------------------------------------------------------------------
@@ -293,7 +300,7 @@ class RaftReplica(Replica):
             exports = ExportKeeper(settings.directory, settings.export_command, settings.keep_exports, self.trouble)
             self.node.maintenance.before_compaction = exports.before_compaction
             tasks.start_soon(exports.run)
-        for task in (self._transport.run, self._form, self._report_roles, self._scrub.run):
+        for task in (self._transport.run, self._form, self._report_roles, self._scrub.run, self._followers.run):
             tasks.start_soon(task)
         await self.node.run()
 

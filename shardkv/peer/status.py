@@ -5,13 +5,57 @@ a default in `decode_status`: during an upgrade, peers of earlier releases answe
 or [term, index].
 """
 
-from typing import Any, NotRequired, TypedDict, cast
+from enum import StrEnum
+from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 WRITES_LOST = "writes may be lost"
 """How the health of a peer begins that has seen its group contradict its own history."""
 
 WAS_OLD = "went back in time: it lacked entries that it had acknowledged"
 """The line in `repaired` of a peer that has found this out since its start (`shardkv.raftlog.rollback`)."""
+
+PATIENCE_S = 3.0
+"""An election, a move or a lag that takes less is no problem."""
+UNHEARD_S = 10.0
+"""A peer that has not heard the controllers for so long has a problem: it may accept tokens that were removed."""
+
+
+class Problem(StrEnum):
+    """Why a peer is not doing its part. docs/monitoring.md explains each."""
+
+    DEAD = "dead"
+    SILENT = "silent"
+    PAUSED = "paused"
+    TOO_OLD = "too_old"
+    CUT_OFF = "cut_off"
+    BEHIND = "behind"
+    DIVERGED = "diverged"
+    RECOVERING = "recovering"
+    UNHEALTHY = "unhealthy"
+    NO_CONTROLLERS = "no_controllers"
+
+
+class Member(NamedTuple):
+    """A row of `members`."""
+
+    peer: int
+    votes: bool
+    """False for a learner."""
+    address: str | None
+
+
+class Follower(NamedTuple):
+    """A row of `followers`."""
+
+    peer: int
+    problem: str | None
+    lag: int
+    """How many committed entries it lacks."""
+
+
+def failures_survived(voters: int, working: int) -> int:
+    """How many more voters may fail until those that work are no majority. Below 0 if they are none already."""
+    return working - (voters // 2 + 1)
 
 
 class Levels(TypedDict):
@@ -102,9 +146,22 @@ class ReplicaStatus(TypedDict):
     repaired: NotRequired[list[str]]
     """What the last start has repaired."""
     scrub: NotRequired[ScrubStatus]
+    members: NotRequired[list[list[Any]]]
+    """The group's membership in its log, as `Member`s."""
+    followers: NotRequired[list[list[Any]]]
+    """If it leads: what it knows of the other members, as `Follower`s."""
 
 
-class BriefStatus(PeerInfo, ReplicaStatus):
+class HostStatus(TypedDict, total=False):
+    """What the tasks beside the replica know."""
+
+    controllers_unheard_s: float
+    """Since the controllers last told it the tokens, or since its start."""
+    free_bytes: int
+    """How much its databases can still grow, on the disk and in their maps."""
+
+
+class BriefStatus(PeerInfo, ReplicaStatus, HostStatus):
     """The status without the keys that take time for each shard."""
 
     commits: int

@@ -2,7 +2,8 @@
 
 The controllers keep the list, and `shardkv token` changes it. Every peer asks for it every `ASK_S` seconds. So a new
 token works within seconds. A withdrawn one stops working within seconds, and its connections are closed. If the
-controllers do not answer, a peer goes on with the last list, which it also keeps in its directory.
+controllers do not answer, a peer goes on with the last list, which it also keeps in its directory. After
+`UNHEARD_S` it says so.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import TOKENS
 from shardkv.errors import Refused, Unavailable
+from shardkv.peer.status import UNHEARD_S
 from shardkv.protocol import Code, checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
@@ -75,17 +77,40 @@ class TokenWatch:
         self._file = directory / FILE
         self._changed = changed
         self._grants: tuple[Grant, ...] = ()
+        self._heard = trio.current_time()
 
-    async def run(self) -> None:
-        """Ask for the list again and again, for ever."""
+    def unheard_s(self) -> float:
+        """How old the list may be: the time since the controllers last told it, or since the start."""
+        return trio.current_time() - self._heard
+
+    async def run(self, trouble: Callable[[str], None]) -> None:
+        """Ask for the list again and again, for ever. `trouble` is told when it gets too old, and when it is new again."""
         with suppress(OSError, CodecError):  # without a list nobody but the operator and the peers gets in
             self._take(checked_grants(loads(self._file.read_bytes())))
+        told = False
         while True:
-            with suppress(Unavailable, Refused, CodecError):
-                reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=ASK_S), 1)
-                if reply.code is Code.OK:
-                    self._take(grants_of(reply))
+            why = await self._ask()
+            if told and not why:
+                told = False
+                trouble("hears the controllers again: its tokens are up to date")
+            elif not told and self.unheard_s() >= UNHEARD_S:
+                told = True
+                trouble(
+                    f"has not heard the controllers for {UNHEARD_S:g} s, so removed tokens may still work here: {why}"
+                )
             await trio.sleep(ASK_S)
+
+    async def _ask(self) -> str:
+        """Get the list. Returns why that has failed, or ""."""
+        try:
+            reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=ASK_S), 1)
+            if reply.code is not Code.OK:
+                return f"they answer {reply.code.name}"
+            self._take(grants_of(reply))
+        except (Unavailable, Refused, CodecError) as error:
+            return str(error) or type(error).__name__
+        self._heard = trio.current_time()
+        return ""
 
     def _take(self, grants: tuple[Grant, ...]) -> None:
         if grants == self._grants:

@@ -16,10 +16,13 @@ from shardkv.tools.cli.common import dir_option, json_option, run, seeds_of, tel
 from shardkv.tools.legacy.names import with_old_keys
 
 if TYPE_CHECKING:
+    from shardkv.tools.cluster.health import GroupHealth, Health
     from shardkv.tools.cluster.peer_calls import PeerRow
 
 WARN_DAYS = 30
 """So long before a certificate expires, `status` says so."""
+SHARDS_SHOWN = 12
+"""So many shards are named in a line."""
 
 
 @click.command()
@@ -27,63 +30,95 @@ WARN_DAYS = 30
 @dir_option
 @json_option
 def status(connect: str | None, folder: Path, as_json: bool) -> None:
-    """Show the state and version of every peer, who leads each group, and the cluster's level.
+    """Show the state and version of every peer, who leads each group, and how many more failures it survives.
 
-    Exit code 1 if a group cannot serve, or if a peer is dead, silent, too old for its group, or says that writes may be
-    lost. It warns 30 days before a certificate expires.
+    Exit code 1 if a shard is not served, if a group cannot serve, or if a peer is not doing its part: for example, it is
+    dead, paused, cut off, behind or diverged. It waits 3 seconds for an election, a move or a lag to end. It warns 30 days
+    before a certificate expires.
 
     \b
     Example: shardkv status
-    --json: one object per peer: name gid peer address state pid denied, and of one that answers role term leader commit
-    applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes pending_bytes shards map_used_bytes
-    no_space health diverged agreed recover_to needs_snapshot repaired scrub port version level level_max.
+    --json: one object per peer: name gid peer address state pid denied problems survives unserved, and of one that answers
+    role term leader commit applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes
+    pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
+    level level_max members followers controllers_unheard_s free_bytes.
     """
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.peer_calls import cluster_status, group_leaders
+    from shardkv.tools.cluster.survey import survey, survey_at
 
     if connect is None:
-        rows = run(lambda: LocalCluster(folder, tell).status())
+        health = run(lambda: survey(LocalCluster(folder, tell)))
     else:
         cluster, token, seeds = seeds_of(folder, connect)
-        rows = run(lambda: cluster_status(cluster, token, seeds))
-    leaders = group_leaders(rows)
-    for line in (json.dumps(with_old_keys("status", dict(row))) for row in rows) if as_json else _lines(rows, leaders):
+        health = run(lambda: survey_at(cluster, token, seeds))
+    for line in _objects(health) if as_json else _lines(health):
         click.echo(line)
-    sys.exit(int(None in leaders.values() or any(_has_failed(row, rows) for row in rows)))
+    sys.exit(int(not health.is_fine()))
 
 
-def _has_failed(row: PeerRow, rows: list[PeerRow]) -> bool:
-    """Whether this peer makes the exit code 1."""
-    from shardkv.peer.status import WRITES_LOST
-
-    writes_lost = "role" in row and row["health"].startswith(WRITES_LOST)
-    return row["state"] in ("dead", "silent") or _too_old(row, rows) or writes_lost
-
-
-def _too_old(row: PeerRow, rows: list[PeerRow]) -> bool:
-    """Whether this peer's program does not offer the level of its group."""
-    return "role" in row and any(
-        "role" in one and one["gid"] == row["gid"] and one["level"] > row["level_max"] for one in rows
-    )
+def _objects(health: Health) -> Iterator[str]:
+    """The output for programs. Each peer's object also has what is known of its group."""
+    for gid, group in health.groups.items():
+        of_group = {
+            "survives": None if group.leader is None else max(0, group.survives()),
+            "unserved": None if health.routing is None else [s for s, owner in health.unserved.items() if owner == gid],
+        }
+        for row in group.rows:
+            problems = list(group.problems.get(row["peer"], ()))
+            yield json.dumps(with_old_keys("status", {**row, "problems": problems, **of_group}))
 
 
-def _lines(rows: list[PeerRow], leaders: dict[int, str | None]) -> Iterator[str]:
+def _lines(health: Health) -> Iterator[str]:
     """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
     yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
-    for row in rows:
-        applied = row["applied"][1] if "applied" in row else ""
-        role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
-        yield f"{row['name']:<12} {row['state']:<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
-        refused = ["its group refuses it: restart it with a newer version"] if _too_old(row, rows) else []
-        for warning in (*refused, *_warnings(row)):
-            yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
+    for group in health.groups.values():
+        for row in group.rows:
+            applied = row["applied"][1] if "applied" in row else ""
+            role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
+            role = "learner" if row["peer"] in group.problems.keys() - group.voters else role
+            yield f"{row['name']:<12} {row['state']:<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
+            for warning in (*group.problems.get(row["peer"], {}).values(), *_warnings(row)):
+                yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
     yield ""
-    yield from wrap(_level_text(rows), 78, subsequent_indent="    ")
-    for gid, leader in leaders.items():
-        group = [row for row in rows if row["gid"] == gid]
-        up = f"{sum(row['state'] == 'running' for row in group)} of {len(group)} peers answer"
-        name = f"group {gid}" if gid else "controllers"
-        yield f"{name}: {up}, {leader} leads" if leader else f"{name}: CANNOT SERVE, {up}"
+    groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
+    for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):
+        yield from wrap(text, 80, subsequent_indent="    ", break_on_hyphens=False)
+
+
+def _group_text(group: GroupHealth, unused: bool) -> str:
+    name = f"group {group.gid}" if group.gid else "controllers"
+    if unused:
+        return f"{name}: not in the configuration, and not running"
+    up = f"{sum(row['state'] == 'running' for row in group.members)} of {len(group.members)} peers answer"
+    if group.leader is None:
+        return f"{name}: CANNOT SERVE, {up}"
+    spare = max(0, group.survives())
+    return f"{name}: {up}, {group.leader['name']} leads, survives {spare} more failure{'s' * (spare != 1)}"
+
+
+def _shard_texts(health: Health) -> Iterator[str]:
+    """Which shards are not served, and why."""
+    routing = health.routing
+    if routing is None:
+        yield "shards: not checked, the controllers do not tell the configuration"
+        return
+    if not health.unserved:
+        new = "none yet, no group has joined: see `shardkv ctrl join --help`"
+        yield f"shards: {f'all {len(routing.current.shards)} are served' if routing.current.num else new}"
+    reasons: dict[str, list[int]] = {}
+    for shard, gid in health.unserved.items():
+        if routing.current.num == 0 and routing.next is None:
+            why = f"group {gid} has them, but the controllers have no configuration"
+        elif gid in health.groups and health.groups[gid].leader is None:
+            why = f"group {gid} cannot serve"
+        elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
+            why = f"they are moving to group {target}: see `shardkv ctrl status`"
+        else:
+            why = f"group {gid} owns them, but does not serve them" if gid else "no group owns them"
+        reasons.setdefault(why, []).append(shard)
+    for why, shards in reasons.items():
+        more = f" and {len(shards) - SHARDS_SHOWN} more" if len(shards) > SHARDS_SHOWN else ""
+        yield f"shards NOT SERVED: {', '.join(map(str, shards[:SHARDS_SHOWN]))}{more}: {why}"
 
 
 def _level_text(rows: list[PeerRow]) -> str:

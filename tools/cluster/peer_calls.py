@@ -192,19 +192,6 @@ async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequenc
     ]
 
 
-def group_leaders(rows: Sequence[PeerRow]) -> dict[int, str | None]:
-    """The leader of each group, from the rows of a cluster's status. None if the group cannot serve, because it has
-    no leader or too few peers."""
-    found: dict[int, str | None] = {}
-    for gid in sorted({row["gid"] for row in rows if row["state"] != "removed"}):
-        group = [row for row in rows if row["gid"] == gid]
-        answering = running(group)
-        leaders = [row for row in answering if row["role"] == "leader"]
-        leader = max(leaders, key=lambda row: row["term"], default=None)
-        found[gid] = None if leader is None or 2 * len(answering) <= len(group) else leader["name"]
-    return found
-
-
 def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
     """The level of each group of which a peer answers, from the rows of a cluster's status. That of group 0 is the
     cluster's."""

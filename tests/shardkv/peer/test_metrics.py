@@ -11,9 +11,19 @@ import pytest
 import trio
 import trio.testing
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_metrics
+from prometheus_client.parser import text_string_to_metric_families as read_text_format
 
 from shardkv.machine.shards import ShardRecord, State
-from shardkv.peer.metrics import CALLERS_MAX, SHARDS_AT_ONCE, MetricsServer, reason_against
+from shardkv.peer.metrics import (
+    CALLERS_MAX,
+    OPEN_METRICS,
+    PROMETHEUS_TEXT,
+    SHARDS_AT_ONCE,
+    MetricsServer,
+    format_asked,
+    metrics_text,
+    reason_against,
+)
 
 STATUS: dict[str, Any] = {
     "name": "server-1-0",
@@ -81,6 +91,49 @@ async def test_a_monitor_can_read_every_figure_and_the_peer_goes_on_meanwhile() 
     assert found["shardkv_peer_info", "server-1-0", "00ff", "1", "0"] == 1
     assert found["shardkv_cut_connections_total", "unread"] == 1
     assert found["shardkv_certificate_expiry_seconds",] == 2_000_000_001
+
+
+def samples(families: Any) -> dict[tuple[str, ...], float]:
+    return {(one.name, *one.labels.values()): one.value for family in families for one in family.samples}
+
+
+def test_a_leader_tells_who_has_a_problem_and_how_many_failures_its_group_survives() -> None:
+    members = [[peer, peer != 9, None] for peer in (0, 3, 4, 5, 6, 9)]
+    followers = [[3, None, 2], [4, "behind", 12_345_678], [5, None, 0], [6, None, 0], [9, None, 0]]
+    status = STATUS | {"members": members, "followers": followers, "controllers_unheard_s": 11.5, "free_bytes": 7}
+    found = samples(read_metrics(metrics_text(status, {}, 0)))
+    assert (found["shardkv_voters",], found["shardkv_survives_failures",]) == (5, 1)
+    assert [key[1:] for key, value in found.items() if key[0] == "shardkv_member_problem" and value] == [
+        ("4", "behind")
+    ]
+    assert found["shardkv_member_lag_entries", "4"] == 12_345_678
+    assert (found["shardkv_controllers_unheard_seconds",], found["shardkv_free_bytes",]) == (11.5, 7)
+    diverged = samples(read_metrics(metrics_text(status | {"diverged": {"0": [7, 1]}}, {}, 0)))
+    assert diverged["shardkv_survives_failures",] == 0
+    follower = samples(read_metrics(metrics_text(status | {"role": "follower", "leader": None}, {}, 0)))
+    assert follower["shardkv_has_leader",] == 0 and ("shardkv_survives_failures",) not in follower
+
+
+def test_both_formats_have_the_same_samples() -> None:
+    text = metrics_text(STATUS, {"serving": 1}, 5, PROMETHEUS_TEXT)
+    assert samples(read_text_format(text)) == samples(read_metrics(metrics_text(STATUS, {"serving": 1}, 5)))
+    assert {family.type for family in read_text_format(text)} == {"gauge", "counter"}
+
+
+@pytest.mark.parametrize(
+    ("header", "kind"),
+    [
+        ("Host: text/plain", OPEN_METRICS),
+        ("Accept: */*", OPEN_METRICS),
+        ("Accept: application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1", OPEN_METRICS),
+        ("Accept: text/plain;q=0", OPEN_METRICS),
+        ("Accept: text/plain;q=much", OPEN_METRICS),
+        ("Accept: text/plain;version=0.0.4", PROMETHEUS_TEXT),
+        ("accept:application/openmetrics-text; q=0.2, Text/Plain; q=0.3", PROMETHEUS_TEXT),
+    ],
+)
+def test_the_caller_chooses_the_format(header: str, kind: str) -> None:
+    assert format_asked(f"GET /metrics HTTP/1.1\r\n{header}".encode()) == kind
 
 
 def test_who_cannot_do_its_part_says_why() -> None:

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from shardkv.ctrler.service import create_controller, run_controller
-from shardkv.peer.status import BEFORE_LEVELS, PeerStatus, PortStatus, decode_status
+from shardkv.peer.status import BEFORE_LEVELS, HostStatus, PeerStatus, PortStatus, decode_status
 from shardkv.protocol import Code, Method
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.peer_calls import network, shut_down
@@ -27,7 +27,7 @@ async def test_a_peer_tells_the_keys_of_the_type_and_ends_when_asked(tmp_path, s
         await listening.wait()
         code, status = await rpc.call(manifest.controllers[0], Method.PEER_STATUS, [], timeout_s=30)
         assert await shut_down(rpc, manifest.controllers[0], 30)
-    optional = PeerStatus.__optional_keys__ if store == "kvraft" else set()
+    optional = PeerStatus.__optional_keys__ if store == "kvraft" else HostStatus.__optional_keys__
     assert code == Code.OK and status.keys() == PeerStatus.__required_keys__ | optional
     assert status["port"].keys() == PortStatus.__required_keys__
     assert decode_status(status) == status

@@ -6,19 +6,15 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import click
 import pytest
 from click.testing import CliRunner, Result
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.peer.status import WRITES_LOST
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.common import one_line_errors, printable, text_fields
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cli.status import _lines
-from shardkv.tools.cluster.peer_calls import group_leaders
 from shardkv.tools.cluster.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.failure import Failure
@@ -302,58 +298,6 @@ def test_bytes_in_json() -> None:
 )
 def test_bytes_in_a_line(data: bytes, shown: str) -> None:
     assert printable(data) == shown
-
-
-# --- who serves ------------------------------------------------------------------------------------------------------
-
-
-def row(gid: int, peer: int, role: str = "", **more: object) -> dict[str, Any]:
-    state = "running" if role else "dead"
-    own = {
-        "name": f"server-{gid}-{peer}",
-        "gid": gid,
-        "state": state,
-        "address": "127.0.0.1:20101",
-        "denied": None,
-        **more,
-    }
-    own |= {"version": "0.2.0", "level": 2, "level_max": 2, "port": {"certificate": None}} if role else {}
-    return {**own, "role": role, "term": 12, "applied": [12, 1_234_567], "health": "ok"} if role else own
-
-
-def test_a_group_serves_with_a_leader_and_a_majority() -> None:
-    rows = [row(0, 0, "leader"), row(1, 0, "leader"), row(1, 1, "follower"), row(1, 2)]
-    rows += [row(2, 0, "leader"), row(2, 1), row(2, 2), row(3, 0, "follower"), row(4, 0, state="removed")]
-    assert group_leaders(rows) == {0: "server-0-0", 1: "server-1-0", 2: None, 3: None}
-
-
-def test_a_status_fits_80_columns_and_says_what_is_wrong() -> None:
-    rows = [row(1, 0, "leader"), row(1, 1, "candidate"), row(1, 2)]
-    rows[0]["health"] = "short of space: " + "only deletes pass until something is deleted " * 3
-    lines = list(_lines(rows, group_leaders(rows)))
-    assert max(map(len, lines)) <= 80
-    assert any("short of space" in line for line in lines)
-    assert lines[-1] == "group 1: 2 of 3 peers answer, server-1-0 leads"
-    assert list(_lines(rows[1:], group_leaders(rows[1:])))[-1] == "group 1: CANNOT SERVE, 1 of 2 peers answer"
-
-
-@pytest.mark.parametrize(("health", "code"), [("ok", 0), ("recovering to 3:17", 0), (f"{WRITES_LOST}: two leaders", 1)])
-def test_a_status_fails_if_writes_may_be_lost(monkeypatch: pytest.MonkeyPatch, health: str, code: int) -> None:
-    rows = [row(0, 0, "leader"), row(0, 1, "follower"), row(0, 2, "follower") | {"health": health}]
-    monkeypatch.setattr("shardkv.tools.cli.status.run", lambda work: rows)
-    result = call("status")
-    assert result.exit_code == code and "3 of 3 peers answer" in result.output
-
-
-def test_a_status_says_the_level_and_what_is_left_of_an_upgrade() -> None:
-    def level(*levels: tuple[int, int]) -> str:
-        rows = [{**row(gid, 0, "leader"), "level": now, "level_max": most} for gid, (now, most) in enumerate(levels)]
-        return next(line for line in _lines(rows, group_leaders(rows)) if line.startswith("level"))
-
-    assert level((1, 2), (1, 1)) == "level: 1"
-    assert level((1, 2), (1, 2)) == "level: 1; all peers offer 2: see `shardkv upgrade --help`"
-    assert level((2, 2), (1, 2)).startswith("level: 2, but group 1 at 1")
-    assert level((2, 2), (2, 2)) == "level: 2"
 
 
 def test_without_a_command_the_help_is_shown() -> None:

@@ -1,0 +1,64 @@
+"""What a leader knows about the other members of its group: who is cut off, and who is behind.
+
+Under load every follower lacks some entries. So a follower is not behind by a number of entries, but by time: it lacks
+one that was committed `PATIENCE_S` ago.
+"""
+
+from __future__ import annotations
+
+import trio
+
+from shardkv.peer.status import PATIENCE_S, Follower, Problem
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.state import Leader, Progress
+
+LOOK_S = 1.0
+"""How often a leader notes what its followers must reach."""
+
+
+class FollowerWatch:
+    """Watches the followers of a node while it leads."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._goals: dict[int, tuple[int, float]] = {}
+        """For each follower that lacks committed entries: the commit index at some time, and that time."""
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            self._goals = {}
+            while isinstance(role := self._node.core.state.role, Leader):
+                goal = (self._node.core.state.commit, self._node.clock())
+                self._goals = {
+                    peer: self._open_goal(peer, progress) or goal
+                    for peer, progress in role.progress.items()
+                    if progress.match < goal[0]
+                }
+                await trio.sleep(LOOK_S)
+            await self._node.role_change()
+
+    def followers(self) -> list[Follower]:
+        """The other members, in order. Empty unless this peer leads."""
+        state = self._node.core.state
+        if not isinstance(state.role, Leader):
+            return []
+        return [
+            Follower(peer, self._problem(peer, progress), max(0, state.commit - progress.match))
+            for peer, progress in sorted(state.role.progress.items())
+        ]
+
+    def _open_goal(self, peer: int, progress: Progress) -> tuple[int, float] | None:
+        goal = self._goals.get(peer)
+        return goal if goal is not None and progress.match < goal[0] else None
+
+    def _problem(self, peer: int, progress: Progress) -> str | None:
+        long_ago = self._node.clock() - PATIENCE_S
+        if progress.heard < long_ago:
+            return Problem.CUT_OFF.value
+        if progress.needs_snapshot or not progress.counts:
+            return Problem.RECOVERING.value
+        if peer in self._node.comparison.diverged:
+            return Problem.DIVERGED.value
+        goal = self._open_goal(peer, progress)
+        return Problem.BEHIND.value if goal is not None and goal[1] < long_ago else None

@@ -1,0 +1,55 @@
+"""A peer notices that the controllers are silent, and a leader that a follower is."""
+
+from types import SimpleNamespace
+
+import trio
+
+from shardkv.errors import Unavailable
+from shardkv.peer.followers import LOOK_S, FollowerWatch
+from shardkv.peer.status import PATIENCE_S, UNHEARD_S
+from shardkv.peer.tokens import ASK_S, TokenWatch
+from shardkv.raftlog.net.access import Access
+from shardkv.raftlog.state import Leader, Progress
+
+
+async def test_a_peer_says_once_that_it_does_not_hear_the_controllers(tmp_path, autojump_clock, nursery):
+    answers, said = [True], []
+
+    async def call(method, args, deadline_s):
+        if answers[0]:
+            return [0, []]
+        await trio.sleep(deadline_s)
+        raise Unavailable("nobody listens")
+
+    watch = TokenWatch(Access({}), SimpleNamespace(call=call), tmp_path, lambda: None)
+    nursery.start_soon(watch.run, said.append)
+    await trio.sleep(60.5)
+    answers[0] = False
+    await trio.sleep(UNHEARD_S - 1)
+    assert not said and watch.unheard_s() < UNHEARD_S
+    await trio.sleep(1 + ASK_S)
+    assert len(said) == 1 and "removed tokens may still work here: nobody listens" in said[0]
+    await trio.sleep(60)
+    answers[0] = True
+    await trio.sleep(2 * ASK_S)
+    assert len(said) == 2 and "again" in said[1] and watch.unheard_s() <= ASK_S
+
+
+async def test_a_leader_tells_a_lag_from_being_behind(autojump_clock, nursery):
+    busy, stuck, silent, new, other = (Progress(1, heard=0.0) for _ in range(5))
+    new.counts = False
+    state = SimpleNamespace(commit=0, role=Leader(1, 0.0, dict(enumerate((busy, stuck, silent, new, other))), 0.0))
+    comparison = SimpleNamespace(diverged={4: (1, 1)})
+    watch = FollowerWatch(
+        SimpleNamespace(core=SimpleNamespace(state=state), clock=trio.current_time, comparison=comparison)
+    )
+    nursery.start_soon(watch.run)
+    while trio.current_time() < PATIENCE_S + 2 * LOOK_S:
+        if trio.current_time() < PATIENCE_S:
+            assert [one.problem for one in watch.followers()[:3]] == [None] * 3
+        busy.match, state.commit = state.commit, state.commit + 1000
+        busy.heard = stuck.heard = new.heard = other.heard = trio.current_time()
+        await trio.sleep(0.3)
+    assert [one.problem for one in watch.followers()] == [None, "behind", "cut_off", "recovering", "diverged"]
+    stuck.match = state.commit
+    assert watch.followers()[:2] == [(0, None, 1000), (1, None, 0)]

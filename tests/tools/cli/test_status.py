@@ -1,0 +1,279 @@
+"""`shardkv status` against peers that say what a test tells them to, in virtual time."""
+
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+from click.testing import CliRunner
+
+from shardkv.client.router import QUERY, Routing, encode_routing
+from shardkv.config import ShardConfig
+from shardkv.peer.status import PATIENCE_S, WRITES_LOST, PeerStatus
+from shardkv.places import split_name
+from shardkv.protocol import Method
+from shardkv.raftlog.net.base import CallFailed
+from shardkv.tools.cli import status as command
+from shardkv.tools.cluster import survey
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest
+
+NEW_KEYS = ("members", "followers", "controllers_unheard_s")
+
+
+def address(gid, peer):
+    return f"127.0.0.1:{20000 + 100 * gid + peer}"
+
+
+def config(num, *owners):
+    groups = {gid: [f"server-{gid}-0"] for gid in owners if gid}
+    return ShardConfig(num, tuple(owners), {gid: tuple(names) for gid, names in groups.items()})
+
+
+class Peers:
+    """Stands for the network. The first peer of each group leads. `meanwhile` is called with the time before each call."""
+
+    requests_sent = 0
+
+    def __init__(self, groups, old=False):
+        self.said, self.took_s, self.meanwhile = {}, 0.0, lambda now: None
+        for gid, peers in groups.items():
+            for peer in peers:
+                self.said[gid, peer] = dict.fromkeys(PeerStatus.__required_keys__) | {
+                    "gid": gid,
+                    "peer": peer,
+                    "cluster": "ab",
+                    "version": "0.4.0",
+                    "level": 4,
+                    "level_max": 4,
+                    "role": "leader" if peer == peers[0] else "follower",
+                    "leader": peers[0],
+                    "term": 12,
+                    "mode": "voter",
+                    "health": "ok",
+                    "commit": 50,
+                    "applied": [12, 50],
+                    "last": [12, 50],
+                    "state_hash": "aa",
+                    "port": {"certificate": None},
+                    "controllers_unheard_s": 1.0,
+                    "controllers": [address(0, one) for one in groups[0]],
+                    "shards": [[shard, "serving" if gid == 1 else "absent"] for shard in range(2)],
+                    "members": [[one, True, address(gid, one)] for one in peers],
+                    "followers": [[one, None, 0] for one in peers[1:] if peer == peers[0]],
+                }
+                for key in NEW_KEYS if old else ():
+                    del self.said[gid, peer][key]
+        named = {gid: tuple(address(gid, peer) for peer in peers[:3]) for gid, peers in groups.items() if gid}
+        self.routing = Routing(config(1, 1, 1), None, named)
+
+    def start_soon(self, task):
+        pass
+
+    async def call(self, to, method, args, **options):
+        await trio.lowlevel.checkpoint()
+        self.took_s = trio.current_time()
+        self.meanwhile(self.took_s)
+        said = next((said for peer, said in self.said.items() if address(*peer) == to), None)
+        if said is None:
+            raise CallFailed("refused", sent=False)
+        assert method in (QUERY, Method.PEER_STATUS)
+        return [0, *encode_routing(self.routing)] if method == QUERY else [0, json.loads(json.dumps(said))]
+
+
+def virtually(work, *arguments):
+    return trio.run(work, *arguments, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.fixture
+def status(monkeypatch, tmp_path):
+    """Runs the command. With `listed`, in a directory whose `cluster.toml` has these groups with so many peers."""
+    real_run = command.run
+    monkeypatch.setattr(command, "run", lambda work: real_run(lambda: trio.to_thread.run_sync(virtually, work)))
+
+    def run(peers, listed=None):
+        monkeypatch.setattr(survey, "network", lambda cluster, token: nullcontext(peers))
+        groups = {
+            gid: GroupSpec.fresh(tuple(address(gid, n) for n in range(n))) for gid, n in (listed or {0: 1}).items()
+        }
+        write_manifest(tmp_path, Manifest(bytes(16), groups, local=False))
+        words = ["--dir", str(tmp_path)] if listed else ["--connect", address(*next(reversed(peers.said)))]
+        as_json = CliRunner().invoke(command.status, [*words, "--json"], catch_exceptions=False)
+        done = CliRunner().invoke(command.status, words, catch_exceptions=False)
+        assert max(map(len, done.stdout.splitlines())) <= 80 and as_json.exit_code == done.exit_code
+        rows = {split_name(row["name"]): row for row in map(json.loads, as_json.stdout.splitlines())}
+        problems = {peer: row["problems"] for peer, row in rows.items() if row["problems"]}
+        return SimpleNamespace(code=done.exit_code, text=" ".join(done.stdout.split()), rows=rows, problems=problems)
+
+    return run
+
+
+THREE = {0: [0], 1: [0, 1, 2]}
+
+
+@pytest.mark.parametrize("old", [False, True])
+@pytest.mark.parametrize("listed", [None, {0: 1, 1: 3}, {0: 1}])
+def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
+    peers = Peers(THREE, old)
+    told = status(peers, listed)
+    assert (told.code, told.problems, peers.took_s) == (0, {}, 0)
+    assert (
+        "group 1: 3 of 3 peers answer, server-1-0 leads, survives 1 more failure shards: all 2 are served" in told.text
+    )
+    assert [row["survives"] for row in told.rows.values()] == [0, 1, 1, 1]
+
+
+@pytest.mark.parametrize("old", [False, True])
+@pytest.mark.parametrize(
+    ("said", "problem", "survives", "words"),
+    [
+        ({"leader": None, "role": "pre_candidate"}, "cut_off", 0, "does not hear its leader server-1-0"),
+        ({"term": 11}, "cut_off", 0, "cut off"),
+        ({"applied": [12, 8]}, "behind", 0, "has not applied: 42"),
+        ({"state_hash": "bb"}, "diverged", 0, "differs from the majority's at 12:50"),
+        ({"diverged": {"2": [12, 3]}, "health": "it differs"}, "diverged", 0, "it differs"),
+        ({"mode": "recovering", "health": "recovering to 3:17"}, "recovering", 0, "recovering to 3:17"),
+        ({"needs_snapshot": True, "health": "no state"}, "recovering", 0, "no state"),
+        ({"level": 3, "level_max": 3}, "too_old", 0, "its group refuses it"),
+        ({"health": "short of space: " + "only deletes pass " * 9}, "unhealthy", 1, "short of space"),
+        ({"health": f"{WRITES_LOST}: two leaders"}, "unhealthy", 1, WRITES_LOST),
+        ({"controllers_unheard_s": 10.2}, "no_controllers", 1, "has not heard the controllers for 10 s"),
+    ],
+)
+def test_a_peer_that_does_not_do_its_part_is_named(status, old, said, problem, survives, words):
+    peers = Peers(THREE, old)
+    peers.said[1, 2] |= said
+    told = status(peers)
+    assert (told.code, told.problems, told.rows[1, 0]["survives"]) == (1, {(1, 2): [problem]}, survives)
+    assert words in told.text
+
+
+@pytest.mark.parametrize("problem", ["cut_off", "behind", "recovering"])
+def test_what_only_the_leader_knows_counts(status, problem):
+    peers = Peers(THREE)
+    peers.said[1, 0]["followers"][0][1] = problem
+    assert status(peers).problems == {(1, 1): [problem]}
+
+
+def test_a_follower_that_is_always_a_second_late_is_not_behind(status):
+    peers = Peers(THREE)
+
+    def load(now):
+        for peer in range(3):
+            at = int(1000 * (now + 1 - (peer == 2)))
+            peers.said[1, peer] |= {"commit": at, "applied": [12, at]}
+
+    peers.meanwhile = load
+    assert status(peers).code == 0 and 1 <= peers.took_s < PATIENCE_S
+
+
+@pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])
+def test_a_brief_election_is_no_reason(status, lasts_s, code):
+    peers = Peers(THREE)
+    peers.meanwhile = lambda now: peers.said[1, 0].update(role="candidate" if now < lasts_s else "leader")
+    told = status(peers)
+    assert told.code == code and ("group 1: CANNOT SERVE, 3 of 3" in told.text) == bool(code)
+    assert peers.took_s <= 2 * PATIENCE_S
+
+
+@pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])
+def test_a_brief_move_is_no_reason(status, lasts_s, code):
+    peers = Peers({0: [0], 1: [0], 2: [0]})
+    peers.routing = Routing(config(1, 1, 1), config(2, 1, 2), peers.routing.addresses)
+    peers.said[1, 0]["shards"][1][1] = "frozen"
+    peers.meanwhile = lambda now: peers.said[2, 0].update(shards=[[1, "staging" if now < lasts_s else "serving"]])
+    told = status(peers)
+    assert told.code == code and ("NOT SERVED: 1: they are moving to group 2" in told.text) == bool(code)
+
+
+def test_shards_that_their_owner_has_lost_are_named(status):
+    peers = Peers({0: [0], 1: [0]})
+    peers.said[1, 0]["shards"] = [[0, "absent"], [1, "absent"]]
+    told = status(peers)
+    assert (told.code, told.rows[1, 0]["unserved"]) == (1, [0, 1])
+    assert "shards NOT SERVED: 0, 1: group 1 owns them, but does not serve them" in told.text
+
+
+def test_controllers_without_a_configuration_are_fine_only_in_a_new_cluster(status):
+    peers = Peers({0: [0], 1: [0]})
+    peers.routing = Routing(config(0, 0, 0), None, {})
+    lost = status(peers, {0: 1, 1: 1})
+    assert lost.code == 1 and "the controllers have no configuration" in lost.text
+    peers.said[1, 0]["shards"] = [[0, "absent"], [1, "absent"]]
+    new = status(peers, {0: 1, 1: 1})
+    assert new.code == 0 and "no group has joined" in new.text
+    assert status(peers, {0: 1, 1: 1, 2: 1}).problems == {(2, 0): ["silent"]}
+
+
+@pytest.mark.parametrize("listed", [None, {0: 1, 1: 3}])
+def test_without_controllers_the_shards_are_not_called_served(status, listed):
+    peers = Peers(THREE)
+    del peers.said[0, 0]
+    told = status(peers, listed)
+    assert (told.code, told.problems, told.rows[1, 0]["unserved"]) == (1, {(0, 0): ["silent"]}, None)
+    assert "controllers: CANNOT SERVE" in told.text and "shards: not checked" in told.text
+
+
+def test_a_leader_without_a_majority_does_not_serve(status):
+    peers = Peers(THREE)
+    del peers.said[1, 1], peers.said[1, 2]
+    told = status(peers)
+    assert (told.code, told.rows[1, 0]["survives"], peers.took_s) == (1, None, 0)
+    assert "group 1: CANNOT SERVE, 1 of 3 peers answer shards NOT SERVED: 0, 1: group 1 cannot serve" in told.text
+
+
+def test_the_members_are_those_of_the_group_and_not_of_the_file(status):
+    peers = Peers({0: [0, 4, 7], 1: [2, 5, 6, 8, 11, 12]})
+    for peer in (2, 5, 6, 8, 11, 12):
+        peers.said[1, peer]["members"][-1][1] = False
+    peers.said[1, 1] = Peers(THREE).said[1, 1] | {"term": 3, "last": [3, 9]}  # it does not know that it was removed
+    told = status(peers, {0: 3, 1: 3, 2: 3})
+    assert told.code == 0 and [peer for gid, peer in told.rows if gid < 2] == [0, 4, 7, 1, 2, 5, 6, 8, 11, 12]
+    assert told.rows[1, 1]["state"] == "removed" and "server-1-12 running learner" in told.text
+    assert "6 of 6 peers answer, server-1-2 leads, survives 2" in told.text and "group 2: not in the conf" in told.text
+    del peers.said[1, 8]
+    told = status(peers, {0: 3, 1: 3})
+    assert (told.problems, told.rows[1, 8]["address"], told.rows[1, 8]["survives"]) == (
+        {(1, 8): ["silent"]},
+        address(1, 8),
+        1,
+    )
+
+
+def test_a_peer_of_another_cluster_at_a_members_address_is_no_member(status):
+    peers = Peers(THREE)
+    peers.said[1, 2]["cluster"] = "cd"
+    assert status(peers, {0: 1}).problems == {(1, 2): ["silent"]}
+
+
+def test_a_group_says_whether_it_can_do_without_a_peer():
+    peers = Peers(THREE)
+    peers.said[1, 2]["leader"] = None
+    start = survey._Start([address(0, 0)], {(1, 1): address(1, 1)})
+    group = virtually(survey._settled, peers, start, 1).groups[1]
+    assert [group.survives(stopped=peer) for peer in range(3)] == [-1, -1, 0]
+    assert [group.survives(removed=peer) for peer in range(3)] == [-1, -1, 0]
+
+
+def test_a_paused_and_a_dead_peer_do_not_count():
+    listed = {(gid, peer): address(gid, peer) for gid, peers in {0: [0], 1: range(5)}.items() for peer in peers}
+    peers = Peers({0: [0], 1: [0, 1, 2, 3, 4]})
+    del peers.said[1, 4]
+    start = survey._Start((), listed, dict.fromkeys(listed, 77) | {(1, 4): None}, frozenset({(1, 3)}))
+    health = virtually(survey._settled, peers, start)
+    assert [list(found) for _, found in sorted(health.groups[1].problems.items())] == [[], [], [], ["paused"], ["dead"]]
+    assert health.groups[1].survives() == 0 and not health.is_fine()
+
+
+def test_the_level_is_told_and_what_is_left_of_an_upgrade(status):
+    def text(*levels):
+        peers = Peers({0: [0], 1: [0]})
+        for gid, (now, most) in enumerate(levels):
+            peers.said[gid, 0] |= {"level": now, "level_max": most}
+        return status(peers).text.partition("level: ")[2].partition(" controllers:")[0]
+
+    assert text((1, 2), (1, 1)) == "1"
+    assert text((1, 2), (1, 2)) == "1; all peers offer 2: see `shardkv upgrade --help`"
+    assert text((2, 2), (1, 2)).startswith("2, but group 1 at 1")
+    assert text((2, 2), (2, 2)) == "2"
