@@ -46,6 +46,8 @@ class Method(IntEnum):
     PEER_VIEW = 74
     PEER_DISK_IDS = 75
     PEER_UPGRADE = 76
+    BACKUP_OPEN = 80
+    BACKUP_PAGE = 81
 
 
 NEEDS: dict[int, Role] = {

@@ -92,6 +92,8 @@ OK_FIELDS: dict[Method, int] = {
     Method.TICK: 1,
     Method.WATCH: 2,
     Method.CHANGES: 3,
+    Method.BACKUP_OPEN: 6,
+    Method.BACKUP_PAGE: 3,
 }
 """How many fields the OK reply of each call has. For WRITE see `ok_fields`."""
 

@@ -26,6 +26,7 @@ from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.shard_views import ShardViews
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
 from shardkv.protocol import NEEDS
@@ -108,6 +109,9 @@ class _Host:
         self._server = GroupServer(
             replica.node, replica.machine, settings.address_of, self._not_for_the_group, _authors_of(settings)
         )
+        self._shards = None
+        if isinstance(replica, RaftReplica) and settings.gid:
+            self._shards = ShardViews(replica.node, replica.machine, self._server.not_leader)
         self._service = None if make_service is None else make_service(replica, self._server)
         needs = {**NEEDS, **({} if self._service is None else self._service.needs)}
         self._port: TcpServer = TcpServer(
@@ -157,6 +161,8 @@ class _Host:
         return status
 
     def _not_for_the_group(self, request: Request) -> None:
+        if self._shards is not None and self._shards.on_request(request, self._tasks):
+            return
         if not self._admin.on_request(request) and not (
             self._service is not None and self._service.on_request(request)
         ):

@@ -1,4 +1,8 @@
 """Backups: the keys of a cluster or a folder in one file, and the way from there into shards.
 
+frames    the frames of backups and exports
+file      the file of a backup: its writer and its reader
+take      write a cluster or a folder to a backup
+spool     the keys of a backup, sorted into any number of shards
 source    shards from an old copy, which a `Mover` reads as if a group had frozen them
 """

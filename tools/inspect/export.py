@@ -17,12 +17,9 @@ from __future__ import annotations
 
 import os
 import shutil
-import struct
-import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from hashlib import sha256
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -38,6 +35,7 @@ from shardkv.store.directory import locked_directory, make_directory, sync_direc
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, too_new
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.inspect.directory import (
@@ -56,40 +54,18 @@ MAGIC = b"SKVEXP\r\n"
 VERSION = 2
 """The newest format of exports. It differs from format 1 only in that a stamp may have a format above 2. Version 0.1.0
 would import such data with a lower stamp. An export that does not need it has format 1."""
-BODY_MAX_BYTES = 16 << 20
-"""The longest body of a frame. A longer one is refused before it is read."""
-
-_HEAD = struct.Struct(">cI")
 _STAMP_TYPES = (str, bytes, int, int, int, str, int, int)
 
 
-class BadFile(CannotOpen):
-    """Not an export, or a damaged one. The text names the offset."""
-
-
-class ExportWriter:
+class ExportWriter(FrameWriter):
     """Writes an export to a stream. Call `begin` for each table, `row` for each record, and `end` at the end."""
 
     def __init__(self, stream: IO[bytes], stamps: list[Stamp]) -> None:
-        self._stream = stream
-        self._sha = sha256()
-        self._offset = 0
+        super().__init__(stream, MAGIC)
         self._tables = self._records = 0
         self._here: int | None = None
-        self._put(MAGIC)
         version = VERSION if any(stamp.version > PLAIN_VERSION for stamp in stamps) else 1
         self._frame(b"H", dumps([version, [_pack(stamp) for stamp in stamps]]))
-
-    def _put(self, data: bytes) -> None:
-        self._stream.write(data)
-        self._sha.update(data)
-        self._offset += len(data)
-
-    def _frame(self, kind: bytes, body: bytes) -> None:
-        if len(body) > BODY_MAX_BYTES:
-            raise CannotOpen(f"a record of {len(body)} bytes; an export holds records up to {BODY_MAX_BYTES}")
-        head = _HEAD.pack(kind, len(body))
-        self._put(head + body + _crc(self._offset, head, body))
 
     def begin(self, kind: str, table: str) -> None:
         """The next table."""
@@ -117,61 +93,26 @@ class ExportWriter:
         return {"tables": self._tables, "records": self._records, "bytes": self._offset}
 
 
-class ExportReader:
+class ExportReader(FrameReader):
     """Reads an export from a stream. `stamps` are known at once, and `tables` ([kind, name] each) after `records` has
     ended. Keep nothing of an export before that: `records` raises `BadFile` at the first thing that is wrong."""
 
     def __init__(self, stream: IO[bytes], name: str) -> None:
-        self._stream = stream
-        self._name = name
-        self._sha = sha256()
-        self._offset = 0
+        super().__init__(stream, name, MAGIC, "an export")
         self.tables: list[list[str]] = []
-        magic = stream.read(len(MAGIC))
-        if magic != MAGIC:
-            raise BadFile(f"{name} is not an export of shardkv: it begins with {magic!r:.40}")
-        self._pass(magic)
-        kind, body = self._frame()
-        if kind != b"H":
-            raise self._bad(f"begins with a frame {kind!r}, not with its header", len(MAGIC))
+        body = self._header()
         try:
             version, rows = array(loads(body), 2)
             if version not in range(1, VERSION + 1):
-                raise _too_new(name, "export format", version, VERSION)
+                raise too_new(name, "export format", version, VERSION)
             self.stamps = [_unpack(row) for row in array(rows)]
         except CodecError as error:
             raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
         if (newest := max((stamp.version for stamp in self.stamps), default=0)) > FORMAT_VERSION:
-            raise _too_new(name, "data of format", newest, FORMAT_VERSION)
+            raise too_new(name, "data of format", newest, FORMAT_VERSION)
         kinds = [stamp.kind for stamp in self.stamps]
         if kinds not in (["state"], ["log", "state"]):
             raise self._bad(f"has the environments {kinds!r:.60}, which no peer has", len(MAGIC))
-        self._before = sha256()
-
-    def _pass(self, data: bytes) -> None:
-        self._sha.update(data)
-        self._offset += len(data)
-
-    def _bad(self, what: str, offset: int | None = None) -> BadFile:
-        return BadFile(f"{self._name}, offset {self._offset if offset is None else offset}: {what}")
-
-    def _frame(self) -> tuple[bytes, bytes]:
-        head = self._stream.read(_HEAD.size)
-        if len(head) < _HEAD.size:
-            raise self._bad("the file is cut off: its trailer is missing")
-        kind, length = _HEAD.unpack(head)
-        if length > BODY_MAX_BYTES:
-            raise self._bad(f"a frame of {length} bytes, at most {BODY_MAX_BYTES}: the file is damaged")
-        rest = self._stream.read(length + 4)
-        if len(rest) < length + 4:
-            raise self._bad("the file is cut off inside a frame")
-        body = rest[:length]
-        if rest[length:] != _crc(self._offset, head, body):
-            raise self._bad("the frame's checksum is wrong: the file is damaged")
-        if kind == b"Z":
-            self._before = self._sha.copy()
-        self._pass(head + rest)
-        return kind, body
 
     def records(self) -> Iterator[tuple[str, str, bytes, bytes]]:
         """(kind of the environment, table, key, payload) of each record, in the order of the file."""
@@ -206,16 +147,7 @@ class ExportReader:
                         raise CodecError(f"a frame {frame!r} in the wrong place")
             except CodecError as error:
                 raise self._bad(str(error), at) from error
-        if self._stream.read(1):
-            raise self._bad("bytes after the trailer")
-
-
-def _too_new(name: str, what: str, found: Any, known: int) -> FormatMismatch:
-    return FormatMismatch(f"{name} has {what} {found!r:.20}, but this program reads up to {known}: use a newer program")
-
-
-def _crc(offset: int, head: bytes, body: bytes) -> bytes:
-    return zlib.crc32(body, zlib.crc32(head, zlib.crc32(offset.to_bytes(8, "big")))).to_bytes(4, "big")
+        self._end()
 
 
 def _text(value: Any) -> str:

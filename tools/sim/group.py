@@ -12,8 +12,9 @@ import trio
 from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.admin import answer_upgrade, levels_of
+from shardkv.peer.admin import answer_upgrade, levels_of, refuse_unknown
 from shardkv.peer.server import Gate, GroupServer
+from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
 from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.config import RaftConfig
@@ -286,6 +287,7 @@ class SimGroup:
         server = None
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self.names.get)
+            server.extra = partial(self._for_a_backup, peer, ShardViews(node, machine, server.not_leader))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
             sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
@@ -299,6 +301,11 @@ class SimGroup:
         world._nursery.start_soon(self._run, alive)
         if self._service is not None:
             self._service(self, peer, alive)
+
+    def _for_a_backup(self, peer: int, views: ShardViews, request: Request) -> None:
+        alive = self.peers.get(peer)
+        if alive is not None and alive.nursery is not None and not views.on_request(request, alive.nursery):
+            refuse_unknown(request)
 
     def _about_the_peer(self, peer: int, request: Request) -> None:
         alive = self.peers.get(peer)

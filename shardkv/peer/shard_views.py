@@ -1,0 +1,170 @@
+"""How a peer shows a shard to a backup: as of one moment, page by page, while clients go on writing.
+
+`BACKUP_OPEN` confirms that this peer leads and serves the shard, waits until state/ has everything that is applied, and
+begins a read transaction: the *view*. `BACKUP_PAGE` reads from it. The view stays right if the shard moves away or another
+peer becomes the leader. docs/protocol.md has the arguments.
+
+**The rule**: a view has every write that was acknowledged before it was asked for. LMDB cannot reuse pages while a view is
+open, so state/ grows. Therefore a view ends if nobody reads it, if it is old, and if the disk is short of space.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Any
+
+import trio
+
+from shardkv.machine import versioned
+from shardkv.machine.group_machine import entries_after, page_reply
+from shardkv.machine.kv_machine import VersionedMachine, wrong_group
+from shardkv.machine.shards import ShardRecord, State, scope_of
+from shardkv.protocol import (
+    EMPTY_SUMMARY,
+    MAX_PAGE_BYTES,
+    Code,
+    Method,
+    bad_request,
+    checked_int,
+    checked_position,
+    error,
+)
+from shardkv.raftlog.codec import CodecError, array, shown
+from shardkv.raftlog.machine import NotLeader
+from shardkv.raftlog.net.base import Request
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.storage import read_applied
+from shardkv.store.engine import ReadTxn
+
+TICKET_BYTES = 16
+IDLE_S = 15.0
+"""A view ends after this time without a request."""
+AGE_S = 3600.0
+"""No view lasts longer."""
+FLUSH_S = 8.0
+"""How long a request waits for state/. Then its caller is told to ask again."""
+LOOK_S = 1.0
+VIEWS_MAX = 16
+
+
+def rows_page(view: ReadTxn, scope: bytes, after: bytes, max_bytes: int) -> list[Any]:
+    """[entries, last position, more]: the rows of a scope after a position, as a move sends them. No sessions."""
+    key = versioned.last_key(view, scope)
+    last = b"" if key is None else b"\0" + key
+    rows = takewhile(lambda entry: entry[0] <= last, entries_after(view, scope, after))
+    return page_reply(EMPTY_SUMMARY._replace(last=last), rows, after, max_bytes)[2:]
+
+
+@dataclass(slots=True)
+class _View:
+    """`index` is the last entry that `txn` has. All peers have the same rows there."""
+
+    shard: int
+    record: ShardRecord
+    index: int
+    txn: ReadTxn
+    used_at: float
+    scope: trio.CancelScope
+
+
+class ShardViews:
+    """The views of one peer. `not_leader` makes the reply that names the leader."""
+
+    def __init__(self, node: Node, machine: VersionedMachine, not_leader: Callable[[int | None], list[Any]]) -> None:
+        self._node = node
+        self._machine = machine
+        self._not_leader = not_leader
+        self._views: dict[bytes, _View] = {}
+
+    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+        """Answer the request, now or later. False if it is none of these calls."""
+        try:
+            if request.method == Method.BACKUP_OPEN:
+                shard, ticket = array(request.args, 2)
+                shard = self._machine.checked_shard(self._node.view, shard)
+                tasks.start_soon(self._open, request, shard, _ticket(ticket))
+            elif request.method == Method.BACKUP_PAGE:
+                self._page(request)
+            else:
+                return False
+        except CodecError as problem:
+            request.reply(bad_request(problem))
+        return True
+
+    async def _open(self, request: Request, shard: int, ticket: bytes) -> None:
+        refusal: list[Any] | None = error(Code.LATER)
+        with trio.move_on_after(FLUSH_S):
+            refusal = await self._prepare(shard)
+        if refusal is not None:
+            request.reply(refusal)
+        elif (view := self._views.get(ticket)) is not None:  # the request came twice
+            request.reply(self._head(view) if view.shard == shard else error(Code.BAD_REQUEST, "the ticket is in use"))
+        elif len(self._views) >= VIEWS_MAX:
+            request.reply(error(Code.LATER))
+        else:
+            await self._show(request, shard, ticket)
+
+    async def _prepare(self, shard: int) -> list[Any] | None:
+        """Wait until state/ has all writes that were acknowledged so far. Returns the reply if there will be no view."""
+        send, receive = trio.open_memory_channel[Any](1)
+        self._node.when_readable(lambda view: self._machine.record(view, shard), send.send_nowait)
+        found = await receive.receive()
+        if not isinstance(found, ShardRecord):
+            return self._not_leader(found.leader if isinstance(found, NotLeader) else None)
+        if found.state is not State.SERVING:
+            return wrong_group(found)
+        if self._node.no_space:
+            return error(Code.NO_SPACE)
+        await self._node.maintenance.all_flushed()
+        return None if self._node.is_leader() else self._not_leader(self._node.leader())
+
+    async def _show(self, request: Request, shard: int, ticket: bytes) -> None:
+        with self._node.rsm.live.read() as txn, trio.move_on_after(AGE_S) as scope:
+            record = self._machine.record(txn, shard)
+            if record.state is not State.SERVING:
+                request.reply(wrong_group(record))
+                return
+            view = _View(shard, record, read_applied(txn)[0].index, txn, trio.current_time(), scope)
+            self._views[ticket] = view
+            try:
+                request.reply(self._head(view))
+                while trio.current_time() < view.used_at + IDLE_S and not self._node.no_space:
+                    await trio.sleep(LOOK_S)
+            finally:
+                del self._views[ticket]
+
+    def _head(self, view: _View) -> list[Any]:
+        record = view.record
+        time_ms = max(record.time_ms, self._node.time_ms() + record.ahead_ms)
+        return [int(Code.OK), view.index, record.rows, record.size, record.digest, record.changes, time_ms]
+
+    def _page(self, request: Request) -> None:
+        ticket, index, after, max_bytes = array(request.args, 4)
+        ticket = _ticket(ticket)
+        checked_int(index, 0, (1 << 63) - 1, "the index of a view")
+        max_bytes = min(checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page"), MAX_PAGE_BYTES)
+        if after is not None:
+            checked_position(after)
+
+        def read(_: ReadTxn) -> list[Any]:
+            view = self._views.get(ticket)
+            if view is None or view.index != index:
+                return error(Code.GONE)
+            if after is None:
+                view.scope.cancel()
+                return [int(Code.OK), b"", b"", False]
+            view.used_at = trio.current_time()
+            return [int(Code.OK), *rows_page(view.txn, scope_of(view.shard, view.record), after, max_bytes)]
+
+        def answer(found: Any) -> None:
+            request.reply(found if type(found) is list else error(Code.GONE))
+
+        self._node.when_readable(read, answer, anywhere=True, caller=request)  # it takes turns with scans
+
+
+def _ticket(value: Any) -> bytes:
+    if type(value) is not bytes or len(value) != TICKET_BYTES:
+        raise CodecError(f"the ticket of a view is {TICKET_BYTES} bytes, not {shown(value)}")
+    return value

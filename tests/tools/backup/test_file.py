@@ -1,0 +1,154 @@
+"""The file of a backup: what comes out is what went in, in any number of shards, and all damage is refused."""
+
+import io
+import os
+from contextlib import closing
+
+import pytest
+
+from shardkv.config import shard_of
+from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
+from shardkv.protocol import encode_entries
+from shardkv.store.engine import FormatMismatch
+from shardkv.tools.backup import file as backup_file
+from shardkv.tools.backup.file import BackupReader, BackupWriter, Header, NewBackup, ShardHead
+from shardkv.tools.backup.frames import BadFile
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.failure import Failure
+
+ROWS = {b"": encode_row(1, b"empty"), **{b"k%d" % n: encode_row(n + 1, b"v%d" % n) for n in range(12)}}
+WALL_MS = 1_800_000_000_000
+
+
+def write_shard(writer, shard, rows, time_ms=0, sent=None):
+    total = sum(row_hash(key, row) for key, row in rows) % HASH_MODULUS
+    size = sum(len(key) + len(row) - 8 for key, row in rows)
+    writer.begin(ShardHead(shard, len(rows), size, total.to_bytes(16, "big"), 20 + shard, time_ms, WALL_MS))
+    for key, row in rows if sent is None else sent:
+        writer.page(encode_entries([(b"\0" + key, row)]))
+
+
+def of_shard(rows, shard, shards):
+    return sorted(item for item in rows.items() if shard_of(item[0], shards) == shard)
+
+
+def made(write=None, shards=3):
+    stream = io.BytesIO()
+    writer = BackupWriter(stream, Header(b"id", shards, 4, WALL_MS))
+    if write is not None:
+        write(writer)
+    for shard in range(shards if write is None else 0):
+        write_shard(writer, shard, of_shard(ROWS, shard, shards))
+    writer.end()
+    return stream.getvalue()
+
+
+def reader(data):
+    return BackupReader(io.BytesIO(data), "it")
+
+
+@pytest.mark.parametrize("shards", [1, 2, 3, 50])
+def test_the_keys_come_out_in_any_number_of_shards(shards):
+    with closing(Spool(reader(made()), shards, lambda: WALL_MS)) as spool:
+        assert (spool.totals.keys, spool.totals.changes) == (len(ROWS), 22)
+        for shard in range(shards):
+            wanted = of_shard(ROWS, shard, shards)
+            assert list(spool.rows(shard, b"")) == wanted
+            summary = spool.summary(shard)
+            assert (summary.rows, summary.last) == (len(wanted), b"\0" + wanted[-1][0] if wanted else b"")
+            assert int.from_bytes(summary.hash, "big") == sum(row_hash(*row) for row in wanted) % HASH_MODULUS
+
+
+def test_keys_of_shards_with_different_clocks_keep_their_time_to_live():
+    def write(writer):
+        for shard, time_ms in enumerate((5_000, 9_000_000)):
+            key = of_shard(ROWS, shard, 2)[0][0]
+            write_shard(writer, shard, [(key, encode_row(1, b"v", time_ms + 700))], time_ms)
+
+    with closing(Spool(reader(made(write, 2)), 1, lambda: WALL_MS + 200)) as spool:
+        left = [decode_row(b"", *row).expires_ms - spool.summary(0).time_ms for row in spool.rows(0, b"")]
+    assert left == [500, 500]
+
+
+def test_a_shard_that_begins_again_leaves_no_trace():
+    def write(writer):
+        for shard in range(3):
+            for _ in range(2):
+                write_shard(writer, shard, sorted(ROWS.items()))
+            write_shard(writer, shard, of_shard(ROWS, shard, 3))
+
+    assert made(write) == made()
+
+
+def test_every_cut_and_every_changed_byte_is_refused():
+    data = made()
+    for at in range(len(data)):
+        for damaged in (data[:at], data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]):
+            with pytest.raises(BadFile):
+                reader(damaged).verify()
+    with pytest.raises(BadFile, match="after the trailer"):
+        reader(data + b"\0").verify()
+
+
+@pytest.mark.parametrize(
+    ("shards", "spoil", "why"),
+    [
+        ((0, 2), list, "shard 1 must begin"),
+        ((0, 1), list, "shard 2 must begin"),
+        ((0, 1, 2, 0), list, "the trailer must follow"),
+        ((0, 1, 2), lambda rows: rows[1:], "its record says"),
+        ((0, 1, 2), lambda rows: [(key, row.upper()) for key, row in rows], "its record says"),
+        ((0, 1, 2), lambda rows: rows * 2, "does not follow"),
+        ((0, 1, 2), lambda rows: sorted(ROWS.items()), "not a row of shard 0"),
+    ],
+)
+def test_right_checksums_do_not_hide_wrong_shards(shards, spoil, why):
+    def write(writer):
+        for shard in shards:
+            rows = of_shard(ROWS, shard, 3)
+            write_shard(writer, shard, rows, sent=spoil(rows))
+
+    with pytest.raises(BadFile, match=why):
+        reader(made(write)).verify()
+
+
+def test_a_later_format_is_not_called_damaged(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(backup_file, "VERSION", 2)
+        data = made()
+    with pytest.raises(FormatMismatch, match="use a newer program"):
+        reader(data)
+
+
+def save(file, data):
+    with NewBackup(file) as new:
+        new.stream.write(data)
+        new.finish()
+
+
+def test_only_a_whole_backup_gets_its_name_and_only_its_owner_may_read_it(tmp_path):
+    with pytest.raises(BadFile):
+        save(tmp_path / "b", made()[:-1])
+    assert not list(tmp_path.iterdir())
+    (tmp_path / "b.partial").write_bytes(made()[:50])  # of a command that was killed
+    save(tmp_path / "b", made())
+    assert [(path.name, path.stat().st_mode & 0o777) for path in tmp_path.iterdir()] == [("b", 0o600)]
+
+
+@pytest.mark.parametrize("name", ["b", "b.partial"])
+def test_no_other_file_is_overwritten(tmp_path, name):
+    (tmp_path / name).write_text("somebody's notes")
+    with pytest.raises(Failure):
+        save(tmp_path / "b", made())
+    assert [(path.name, path.read_text()) for path in tmp_path.iterdir()] == [(name, "somebody's notes")]
+
+
+def test_two_backups_do_not_share_a_name(tmp_path):
+    with NewBackup(tmp_path / "b") as first:
+        with pytest.raises(Failure, match="another command"):
+            save(tmp_path / "b", made())
+        first.stream.write(made())
+        (tmp_path / "b").write_text("came meanwhile")
+        with pytest.raises(Failure, match="exists already"):
+            first.finish()
+    assert (os.listdir(tmp_path), (tmp_path / "b").read_text()) == (["b"], "came meanwhile")  # noqa: PTH208

@@ -1,0 +1,298 @@
+"""The file of a backup: a header, then each shard once and in order, with its rows. docs/disk-format.md has the format.
+
+**The rule**: a reader checks everything: the frames, that each key is in its shard and follows the one before, and that
+the rows have the count and the hash that their peer had recorded. Keep nothing of a backup before it has been read to its
+end. To read shards for a move, use `shardkv.tools.backup.spool`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+from shardkv.config import MAX_NUM, MAX_SHARDS, shard_of
+from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, is_row, row_hash
+from shardkv.peer.tokens import Grant, checked_grants
+from shardkv.protocol import MAX_KEY_BYTES, MAX_VALUE_BYTES, checked_int, decode_entries
+from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
+from shardkv.store.directory import sync_directory
+from shardkv.tools.backup.frames import FrameReader, FrameWriter, too_new
+from shardkv.tools.backup.source import ROW
+from shardkv.tools.failure import UNREACHABLE, USAGE, fail
+
+MAGIC = b"SKVBAK\r\n"
+VERSION = 1
+
+_NUMBER_MAX = (1 << 63) - 1
+
+Progress = Callable[[str, int], None]
+"""Is told a step, such as "reading", and how many more bytes it has done."""
+
+
+def quiet(step: str, size: int) -> None:
+    """A `Progress` that shows nothing."""
+
+
+class Header(NamedTuple):
+    """What a backup is of. `num` is the number of the cluster's configuration, and `began_ms` the wall time. `shape` is
+    (controllers, groups, peers of the largest group). Of a folder, `cluster` is empty, and `num` and `shape` are 0."""
+
+    cluster: bytes
+    shards: int
+    num: int
+    began_ms: int
+    shape: tuple[int, int, int] = (0, 0, 0)
+    tokens: tuple[Grant, ...] = ()
+
+
+class ShardHead(NamedTuple):
+    """A shard's record at the moment of its backup. Its rows expire by the shard's clock, which showed `time_ms` when
+    the wall clock showed `wall_ms`."""
+
+    shard: int
+    rows: int
+    size: int
+    hash: bytes
+    changes: int
+    time_ms: int
+    wall_ms: int
+
+
+def checked_head(value: Any) -> ShardHead:
+    """Raises `CodecError`."""
+    head = ShardHead(*array(value, len(ShardHead._fields)))
+    for number in (head.shard, head.rows, head.size, head.changes, head.time_ms, head.wall_ms):
+        checked_int(number, 0, _NUMBER_MAX, "a number of a shard")
+    if type(head.hash) is not bytes or len(head.hash) != 16:
+        raise CodecError(f"a hash must be 16 bytes, not {shown(head.hash)}")
+    return head
+
+
+class Totals(NamedTuple):
+    """What a whole backup has. `changes` is the greatest count of a shard's changes, and `digest` names the file's
+    contents."""
+
+    header: Header
+    keys: int
+    file_bytes: int
+    changes: int
+    digest: bytes
+
+
+class BackupWriter(FrameWriter):
+    """Writes a backup to a stream. For each shard in order, call `begin`, and `page` for its rows. Call `end` at the end."""
+
+    def __init__(self, stream: IO[bytes], header: Header) -> None:
+        super().__init__(stream, MAGIC)
+        *fields, shape, tokens = header
+        self._frame(b"H", dumps([VERSION, *fields, list(shape), [list(grant) for grant in tokens]]))
+        self._shard = -1
+        self._start = self._offset, self._sha.copy()
+
+    def begin(self, head: ShardHead) -> None:
+        """The next shard, or the last one again: then what was written of it is dropped."""
+        if head.shard == self._shard:
+            self._offset, self._sha = self._start
+            self._stream.seek(self._offset)
+            self._stream.truncate()
+        self._shard, self._start = head.shard, (self._offset, self._sha.copy())
+        self._frame(b"S", dumps(list(head)))
+
+    def page(self, entries: bytes) -> None:
+        """The next rows, as a peer sends them."""
+        if entries:
+            self._frame(b"P", entries)
+
+    def end(self) -> None:
+        """Write the trailer."""
+        self._frame(b"Z", dumps([self._sha.digest()]))
+
+
+CheckedRow = tuple[bytes, bytes, int]
+"""A key, its stored row, and their `row_hash`."""
+
+
+class BackupReader(FrameReader):
+    """Reads a backup from a stream. `header` is known at once, and `totals` after `pages` has ended. Raises `BadFile` at the
+    first thing that is wrong, and `FormatMismatch` for a file of a later release."""
+
+    def __init__(self, stream: IO[bytes], name: str, progress: Progress = quiet) -> None:
+        super().__init__(stream, name, MAGIC, "a backup")
+        self._progress = progress
+        try:
+            self.header = self._unpack(array(loads(self._header())))
+        except CodecError as error:
+            raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
+        self.totals = Totals(self.header, 0, 0, 0, b"")
+
+    def _unpack(self, fields: list[Any]) -> Header:
+        if fields and type(fields[0]) is int and fields[0] > VERSION:
+            raise too_new(self._name, "backup format", fields[0], VERSION)
+        version, cluster, shards, num, began_ms, shape, tokens = array(fields, 7)
+        if version != VERSION or type(cluster) is not bytes:
+            raise CodecError(f"not a version and a cluster's id: {shown(version)}, {shown(cluster)}")
+        controllers, groups, replicas = (checked_int(one, 0, 1 << 31, "a count") for one in array(shape, 3))
+        return Header(
+            cluster,
+            checked_int(shards, 1, MAX_SHARDS, "the number of shards"),
+            checked_int(num, 0, MAX_NUM, "a configuration"),
+            checked_int(began_ms, 0, _NUMBER_MAX, "a time"),
+            (controllers, groups, replicas),
+            checked_grants(tokens),
+        )
+
+    def pages(self) -> Iterator[tuple[ShardHead, list[CheckedRow]]]:
+        """The rows of all shards, some at a time. The first page of each shard is empty."""
+        keys = changes = 0
+        at = self._offset
+        try:
+            kind, body = self._frame()
+            for shard in range(self.header.shards):
+                if kind != b"S" or (head := checked_head(loads(body))).shard != shard:
+                    raise CodecError(f"shard {shard} must begin here")
+                yield head, []
+                count = _Count(head, self.header.shards)
+                while True:
+                    at = self._offset
+                    kind, body = self._frame()
+                    if kind != b"P":
+                        break
+                    yield head, count.checked(body)
+                    self._progress("checking", len(body))
+                count.check_all()
+                keys, changes = keys + head.rows, max(changes, head.changes)
+            if kind != b"Z" or loads(body) != [self._before.digest()]:
+                raise CodecError("the trailer must follow the last shard, and have the SHA-256 of the file")
+        except CodecError as error:
+            raise self._bad(str(error), at) from error
+        self._end()
+        self.totals = Totals(self.header, keys, self._offset, changes, self._before.digest())
+
+    def verify(self) -> Totals:
+        """Read and check all of it."""
+        for _ in self.pages():
+            pass
+        return self.totals
+
+
+class _Count:
+    """Compares the rows of a shard with its head. Raises `CodecError`."""
+
+    def __init__(self, head: ShardHead, shards: int) -> None:
+        self._head = head
+        self._shards = shards
+        self._rows = self._size = self._hash = 0
+        self._last = b""
+
+    def checked(self, body: bytes) -> list[CheckedRow]:
+        rows = []
+        shard, shards = self._head.shard, self._shards
+        for position, row in decode_entries(body):
+            key = position[1:]
+            if position[:1] != ROW or position <= self._last or len(key) > MAX_KEY_BYTES:
+                raise CodecError(f"a key of shard {shard} does not follow the one before")
+            if shard_of(key, shards) != shard or not is_row(row, MAX_VALUE_BYTES):
+                raise CodecError(f"not a row of shard {shard}")
+            digest = row_hash(key, row)
+            self._last = position
+            self._size += len(key) + len(row) - VERSION_BYTES
+            self._hash += digest
+            rows.append((key, row, digest))
+        self._rows += len(rows)
+        return rows
+
+    def check_all(self) -> None:
+        head = self._head
+        digest = (self._hash % HASH_MODULUS).to_bytes(16, "big")
+        if (self._rows, self._size, digest) != (head.rows, head.size, head.hash):
+            raise CodecError(
+                f"shard {head.shard} has {self._rows} keys, and its record says {head.rows}, or other ones"
+            )
+
+
+# --- files -----------------------------------------------------------------------------------------------------------
+
+
+def is_backup(file: Path) -> bool:
+    """Whether this is a file that begins like a backup."""
+    with suppress(OSError):
+        if file.is_file():
+            with file.open("rb") as stream:
+                return stream.read(len(MAGIC)) == MAGIC
+    return False
+
+
+@contextmanager
+def open_backup(file: Path, progress: Progress = quiet) -> Iterator[BackupReader]:
+    """A reader of the file. Raises `OSError`, and as `BackupReader`."""
+    with file.open("rb") as stream:
+        yield BackupReader(stream, str(file), progress)
+
+
+class NewBackup:
+    """A backup that gets its name only when it is complete, synced and read back. Write it to `stream`, then call `finish`.
+    Only its owner may read it. Until then it is FILE.partial, which the next attempt removes if this one is killed."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._partial = file.with_name(file.name + ".partial")
+
+    def __enter__(self) -> NewBackup:
+        """Raises `Failure` if a name is taken, and `OSError`."""
+        self._must_be_new()
+        if not self._file.parent.is_dir():
+            fail(f"{self._file}: there is no folder {self._file.parent}", USAGE)
+        self._remove_leftover()
+        self.stream: IO[bytes] = os.fdopen(os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600), "w+b")
+        fcntl.flock(self.stream, fcntl.LOCK_EX)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            if self._is_ours():
+                self._partial.unlink()
+        finally:
+            with suppress(OSError):  # a full disk has been reported already
+                self.stream.close()
+
+    def _is_ours(self) -> bool:
+        return self._partial.exists() and os.path.samestat(self._partial.stat(), os.fstat(self.stream.fileno()))
+
+    def _must_be_new(self) -> None:
+        if os.path.lexists(self._file):
+            fail(f"{self._file} exists already: nothing is overwritten, give another name", USAGE)
+
+    def _remove_leftover(self) -> None:
+        partial = self._partial
+        if not os.path.lexists(partial):
+            return
+        if partial.is_symlink() or not partial.is_file() or (partial.stat().st_size and not is_backup(partial)):
+            fail(f"{partial} is in the way, and is not from a backup: remove it, or give another name", USAGE)
+        with partial.open("rb") as stream:
+            try:
+                fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                fail(f"another command is writing {self._file}", UNREACHABLE)
+            partial.unlink()
+
+    def finish(self, progress: Progress = quiet) -> Totals:
+        """Give the file its name. Raises `BadFile` if it does not read back right."""
+        self.stream.flush()
+        os.fsync(self.stream.fileno())
+        if hasattr(os, "posix_fadvise"):  # read it from the disk, not from the cache
+            os.posix_fadvise(self.stream.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        self.stream.seek(0)
+        totals = BackupReader(self.stream, f"what was written for {self._file}", progress).verify()
+        if not self._is_ours():
+            fail(f"{self._partial} was removed while it was written", UNREACHABLE)
+        try:
+            os.link(self._partial, self._file)  # a rename would replace a file
+        except OSError:  # the name is taken, or the file system has no links
+            self._must_be_new()
+            self._partial.rename(self._file)
+        sync_directory(self._file.parent)
+        return totals

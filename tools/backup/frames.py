@@ -1,0 +1,104 @@
+"""The frames of exports and backups. Each has a checksum that includes its offset, and the last one has the SHA-256 of
+all bytes before it. docs/disk-format.md has the layout."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from hashlib import sha256
+from typing import IO, Any
+
+from shardkv.store.engine import CannotOpen, FormatMismatch
+
+BODY_MAX_BYTES = 16 << 20
+"""The longest body of a frame. A longer one is refused before it is read."""
+
+_HEAD = struct.Struct(">cI")
+
+
+class BadFile(CannotOpen):
+    """Another kind of file, or a damaged one. The text names the offset."""
+
+
+class FrameWriter:
+    """Writes frames to a stream, after `magic`."""
+
+    def __init__(self, stream: IO[bytes], magic: bytes) -> None:
+        self._stream = stream
+        self._sha = sha256()
+        self._offset = 0
+        self._put(magic)
+
+    def _put(self, data: bytes) -> None:
+        self._stream.write(data)
+        self._sha.update(data)
+        self._offset += len(data)
+
+    def _frame(self, kind: bytes, body: bytes) -> None:
+        if len(body) > BODY_MAX_BYTES:
+            raise CannotOpen(f"a record of {len(body)} bytes; the file holds records up to {BODY_MAX_BYTES}")
+        head = _HEAD.pack(kind, len(body))
+        self._put(head + body + _crc(self._offset, head, body))
+
+
+class FrameReader:
+    """Reads frames from a stream. `what` is the kind of file that begins with `magic`, such as "an export". Raises
+    `BadFile`."""
+
+    def __init__(self, stream: IO[bytes], name: str, magic: bytes, what: str) -> None:
+        self._stream = stream
+        self._name = name
+        self._sha = sha256()
+        self._before = sha256()
+        """Of all bytes before the trailer, when that has been read."""
+        self._offset = 0
+        found = stream.read(len(magic))
+        if found != magic:
+            raise BadFile(f"{name} is not {what} of shardkv: it begins with {found!r:.40}")
+        self._pass(found)
+
+    def _pass(self, data: bytes) -> None:
+        self._sha.update(data)
+        self._offset += len(data)
+
+    def _bad(self, what: str, offset: int | None = None) -> BadFile:
+        return BadFile(f"{self._name}, offset {self._offset if offset is None else offset}: {what}")
+
+    def _frame(self) -> tuple[bytes, bytes]:
+        head = self._stream.read(_HEAD.size)
+        if len(head) < _HEAD.size:
+            raise self._bad("the file is cut off: its trailer is missing")
+        kind, length = _HEAD.unpack(head)
+        if length > BODY_MAX_BYTES:
+            raise self._bad(f"a frame of {length} bytes, at most {BODY_MAX_BYTES}: the file is damaged")
+        rest = self._stream.read(length + 4)
+        if len(rest) < length + 4:
+            raise self._bad("the file is cut off inside a frame")
+        body = rest[:length]
+        if rest[length:] != _crc(self._offset, head, body):
+            raise self._bad("the frame's checksum is wrong: the file is damaged")
+        if kind == b"Z":
+            self._before = self._sha.copy()
+        self._pass(head + rest)
+        return kind, body
+
+    def _header(self) -> bytes:
+        """The body of the first frame."""
+        at = self._offset
+        kind, body = self._frame()
+        if kind != b"H":
+            raise self._bad(f"begins with a frame {kind!r}, not with its header", at)
+        return body
+
+    def _end(self) -> None:
+        if self._stream.read(1):
+            raise self._bad("bytes after the trailer")
+
+
+def too_new(name: str, what: str, found: Any, known: int) -> FormatMismatch:
+    """The error for a file of a later release."""
+    return FormatMismatch(f"{name} has {what} {found!r:.20}, but this program reads up to {known}: use a newer program")
+
+
+def _crc(offset: int, head: bytes, body: bytes) -> bytes:
+    return zlib.crc32(body, zlib.crc32(head, zlib.crc32(offset.to_bytes(8, "big")))).to_bytes(4, "big")

@@ -1,0 +1,141 @@
+"""Write the shards of a running cluster, or the keys of a folder, to a backup.
+
+A backup asks for one shard after another, and finds each as a client does. So a move cannot hide a shard or show it twice.
+The leader shows it as of one moment (`shardkv.peer.shard_views`). If that peer goes away, the shard begins again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import IO, Any
+
+import trio
+
+from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.client.router import GroupFinder, Router
+from shardkv.errors import Refused, Unavailable
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.shards import scope_of
+from shardkv.peer.kvsrv import time_at_start
+from shardkv.peer.shard_views import TICKET_BYTES, rows_page
+from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
+from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
+from shardkv.store.engine import ReadTxn
+from shardkv.tools.backup.file import BackupWriter, Header, Progress, ShardHead, checked_head, quiet
+
+DEADLINE_S = 60.0
+"""How long a shard may get no further."""
+PAGE_S = 2 * ATTEMPT_MAX_S
+"""How long the peer that shows a shard may be silent. Then the shard begins again."""
+AGAIN_S = 0.1
+
+
+class ClusterBackup:
+    """One backup of a cluster. `wall_ms` is this machine's time of day."""
+
+    def __init__(
+        self,
+        router: Router,
+        wall_ms: Callable[[], int],
+        *,
+        deadline_s: float = DEADLINE_S,
+        page_bytes: int = MAX_PAGE_BYTES,
+        progress: Progress = quiet,
+    ) -> None:
+        self._router = router
+        self._wall_ms = wall_ms
+        self._deadline_s = deadline_s
+        self._page_bytes = page_bytes
+        self._progress = progress
+        self._patience = trio.CancelScope()
+        self._furthest = 0
+        """The most bytes of the present shard that one attempt has read."""
+        self._why = ""
+
+    async def write(self, stream: IO[bytes], header: Header) -> None:
+        """Write the whole backup. Raises `Unavailable` if a shard gets no further until the deadline, `Refused`, and
+        `CodecError`."""
+        writer = BackupWriter(stream, header)
+        for shard in range(header.shards):
+            finder = GroupFinder(self._router, shard)
+            self._furthest = 0
+            with trio.move_on_after(self._deadline_s) as self._patience:
+                await finder.start()
+                while not await self._shard(finder, writer):
+                    await trio.sleep(AGAIN_S)
+            if self._patience.cancelled_caught:
+                why = self._why or finder.timeout_text(self._deadline_s)
+                raise Unavailable(f"there is no backup, because shard {shard} cannot be read: {why}")
+            self._why = ""
+        writer.end()
+
+    async def _shard(self, finder: GroupFinder, writer: BackupWriter) -> bool:
+        """Write a shard from one view. False if it must begin again."""
+        ticket = self._router.rng.randbytes(TICKET_BYTES)
+        reply = await finder.read(Method.BACKUP_OPEN, [finder.shard, ticket], urgent=True)
+        if reply.code is Code.NO_SPACE:
+            self._why = "its leader is short of disk space"
+            return False
+        if reply.code is not Code.OK:
+            raise _refusal(finder.shard, reply)
+        index, *record = reply.fields
+        writer.begin(checked_head([finder.shard, *record, self._wall_ms()]))
+        group = await finder.group()
+        peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
+        ask = partial(self._page, peer, [ticket, index])
+        page, size = ShardPage(b"", b"", more=True), 0
+        while page.more:
+            if (found := await ask(page.last)) is None:
+                return False
+            page = found
+            writer.page(page.entries)
+            size += len(page.entries)
+            if size > self._furthest:
+                self._progress("reading", size - self._furthest)
+                self._furthest, self._patience.deadline = size, trio.current_time() + self._deadline_s
+        with suppress(Refused):  # without this the view ends by itself
+            await peer.attempt(Method.BACKUP_PAGE, [ticket, index, None, 0], repeatable=True)
+        return True
+
+    async def _page(self, peer: GroupCaller, view: list[Any], after: bytes) -> ShardPage | None:
+        """None if the peer or its view is gone."""
+        attempt_s, until = ATTEMPT_S, trio.current_time() + PAGE_S
+        while True:
+            args = [*view, after, self._page_bytes]
+            attempt = await peer.attempt(Method.BACKUP_PAGE, args, attempt_s, repeatable=True)
+            if attempt.reply is not None:
+                break
+            self._why = attempt.why
+            if attempt.unreachable or trio.current_time() >= until:
+                return None
+            attempt_s = next_attempt_s(attempt_s, attempt)
+            await trio.sleep(AGAIN_S)
+        reply = decode_reply(attempt.reply, OK_FIELDS[Method.BACKUP_PAGE])
+        if reply.code is not Code.OK:
+            self._why = f"{peer.addresses[0]} has stopped showing it: {reply.why}"
+            return None
+        self._why = ""
+        return shard_page_of(after, Reply(Code.OK, (None, *reply.fields)))
+
+
+def _refusal(shard: int, reply: Reply) -> Refused:
+    if reply.code is Code.BAD_REQUEST and "unknown method" in reason_of(reply):
+        return Refused(f"the leader of shard {shard} runs a version without backups: see `shardkv upgrade --help`")
+    return Refused(f"shard {shard} cannot be read: {reason_of(reply)}")
+
+
+def write_folder(view: ReadTxn, stream: IO[bytes], wall_ms: int, progress: Progress = quiet) -> None:
+    """Write the backup of a folder from a view of its database."""
+    machine = KvMachine()
+    record = machine.record(view, 0)
+    writer = BackupWriter(stream, Header(b"", 1, 0, wall_ms))
+    time_ms = time_at_start(machine, view, wall_ms)
+    writer.begin(ShardHead(0, record.rows, record.size, record.digest, record.changes, time_ms, wall_ms))
+    after, more = b"", True
+    while more:
+        entries, after, more = rows_page(view, scope_of(0, record), after, MAX_PAGE_BYTES)
+        writer.page(entries)
+        progress("reading", len(entries))
+    writer.end()
