@@ -49,7 +49,7 @@ not its session's last tick moves to the right place. So an ordinary operation w
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import blake2b
 from operator import itemgetter
@@ -58,7 +58,7 @@ from struct import error as StructError
 from typing import NamedTuple
 
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
-from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 
@@ -240,6 +240,8 @@ class Sessions:
 
     def __init__(self, machine: StateMachine, txn: WriteTxn, *, sessions_max: int = SESSIONS_MAX) -> None:
         self._machine = machine
+        self._knows: Callable[[ReadTxn, bytes, int], bool] | None = getattr(machine, "_knows", None)
+        """Whether a level has a command. If not, it has no scope, as in the programs of that level."""
         self._txn = txn
         self._sessions_max = sessions_max
         self._counters: dict[bytes, Counters] = {}
@@ -257,7 +259,7 @@ class Sessions:
         """Apply one operation of the entry at `at`, and return the encoded reply."""
         machine, txn = self._machine, self._txn
         scope = machine.scope(txn, op.command) if op.client else None
-        if scope is None:
+        if scope is None or (at.level < LEVEL and self._knows and not self._knows(txn, op.command, at.level)):
             self.settle()  # the command may read or change what is in memory
             return machine.apply(txn, op.command, at, None)
         counted = self._counters.get(scope) or counters(txn, scope)

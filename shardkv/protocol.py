@@ -37,6 +37,7 @@ class Method(IntEnum):
     WATCH = 9
     CHANGES = 10
     TICK = 12
+    EXPIRY = 30
     PEER_INFO = 64
     PEER_STATUS = 65
     PEER_TRANSFER = 66
@@ -52,7 +53,7 @@ class Method(IntEnum):
 
 NEEDS: dict[int, Role] = {
     **dict.fromkeys((Method.GET, Method.GET_MANY, Method.SCAN, Method.STATUS), Role.READ),
-    **dict.fromkeys((Method.TTL, Method.WATCH, Method.CHANGES, Method.TICK), Role.READ),
+    **dict.fromkeys((Method.TTL, Method.EXPIRY, Method.WATCH, Method.CHANGES, Method.TICK), Role.READ),
     **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS), Role.READ),
     Method.WRITE: Role.WRITE,
     **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS, Method.PEER_UPGRADE), Role.PEER),
@@ -96,6 +97,9 @@ MAX_STEPS = 512
 
 MAX_TTL_MS = 1 << 50
 """The longest time until a key expires: 35,000 years."""
+
+CLOCK_GAP_MS = 5000
+"""A time of day counts as a time of the group if the two clocks are at most so far apart, with the way of the command."""
 
 WATCH_S = 20.0
 """How long a WATCH waits for a change."""
@@ -349,6 +353,29 @@ class ExpireStep(NamedTuple):
     ttl_ms: int | None
 
 
+IF_LASTING, IF_EXPIRING, IF_LATER, IF_EARLIER = 1, 2, 4, 8
+"""The conditions of an `ExpireIfStep`: the key does not expire; it does; the new time is later than its present one; it is
+earlier. No time is later than that of a key that does not expire."""
+
+
+class ExpireIfStep(NamedTuple):
+    """Let a key expire after `ttl_ms`, if it exists and all conditions in `only` hold. If that time has come, remove the
+    key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees (`CLOCK_GAP_MS`). A
+    `value` is stored first. Since level 4."""
+
+    key: bytes
+    ttl_ms: int
+    at_ms: int | None = None
+    only: int = 0
+    value: bytes | None = None
+
+
+class ExpiryStep(NamedTuple):
+    """Read when a key expires, in the group's time; 0 if it does not, or is missing. Since level 4."""
+
+    key: bytes
+
+
 class Transact(NamedTuple):
     """If all checks hold, do `steps`, otherwise `otherwise`: all or nothing. All keys are in one shard. It may be a step of
     another transaction, but then its own steps are simple ones."""
@@ -368,7 +395,7 @@ class Transact(NamedTuple):
         return next(keys_of([self]))
 
 
-Step = GetStep | SetStep | DeleteStep | AddStep | AppendStep | ExpireStep | Transact
+Step = GetStep | SetStep | DeleteStep | AddStep | AppendStep | ExpireStep | ExpireIfStep | ExpiryStep | Transact
 """What a transaction does with a key."""
 
 
@@ -379,6 +406,13 @@ def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
             yield from keys_of((*part.checks, *part.steps, *part.otherwise))
         else:
             yield part.key
+
+
+def level_of(step: Step) -> int:
+    """The first level that has this step, or all steps of this transaction."""
+    if isinstance(step, Transact):
+        return max(map(level_of, (*step.steps, *step.otherwise)), default=FIRST_LEVEL)
+    return OPERATIONS_LEVEL if isinstance(step, ExpireIfStep | ExpiryStep) else FIRST_LEVEL
 
 
 class Expire(NamedTuple):
@@ -541,6 +575,16 @@ def _check(value: Any) -> Check:
     return Check(checked_key(key), _version(version), None if wanted is None else checked_value(wanted))
 
 
+def _expire_if(key: Any, ttl: Any, at: Any, only: Any, value: Any) -> ExpireIfStep:
+    return ExpireIfStep(
+        checked_key(key),
+        checked_int(ttl, 0, MAX_TTL_MS, "a time until a key expires, in ms,"),
+        None if at is None else checked_int(at, 0, (1 << 63) - 1, "a time of day, in ms,"),
+        checked_int(only, 0, 15, "the conditions of an expiry"),
+        None if value is None else checked_value(value),
+    )
+
+
 _NESTED = 7
 _STEPS: dict[int, Callable[..., Step]] = {
     1: lambda key: GetStep(checked_key(key)),
@@ -550,6 +594,8 @@ _STEPS: dict[int, Callable[..., Step]] = {
     5: lambda key, value: AppendStep(checked_key(key), checked_value(value)),
     6: lambda key, ttl: ExpireStep(checked_key(key), _ttl(ttl, 0)),
     _NESTED: lambda checks, steps, otherwise: _transact(checks, steps, otherwise, _simple_step),
+    25: _expire_if,
+    26: lambda key: ExpiryStep(checked_key(key)),
 }
 _STEP_CODES: dict[type, int] = {
     GetStep: 1,
@@ -559,8 +605,10 @@ _STEP_CODES: dict[type, int] = {
     AppendStep: 5,
     ExpireStep: 6,
     Transact: _NESTED,
+    ExpireIfStep: 25,
+    ExpiryStep: 26,
 }
-_STEP_FIELDS = {1: 1, 2: 3, 3: 1, 4: 2, 5: 2, 6: 2, _NESTED: 3}
+_STEP_FIELDS = {1: 1, 2: 3, 3: 1, 4: 2, 5: 2, 6: 2, _NESTED: 3, 25: 5, 26: 1}
 
 
 def _step(value: Any) -> Step:

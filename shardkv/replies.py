@@ -89,6 +89,7 @@ OK_FIELDS: dict[Method, int] = {
     Method.STATUS: 1,
     Method.GET_MANY: 1,
     Method.TTL: 1,
+    Method.EXPIRY: 1,
     Method.TICK: 1,
     Method.WATCH: 2,
     Method.CHANGES: 3,
@@ -238,7 +239,7 @@ def versioned_of(reply: Reply) -> Versioned:
 
 
 def ttl_ms_of(reply: Reply) -> int | None:
-    """The OK reply to TTL: the ms until the key expires, None if it does not."""
+    """The OK reply to TTL: the ms until the key expires, None if it does not. Also the time in the OK reply to EXPIRY."""
     return _ttl_ms(reply.fields[0])
 
 

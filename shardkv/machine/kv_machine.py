@@ -29,6 +29,7 @@ from shardkv.protocol import (
     DeleteShard,
     DeleteStep,
     Expire,
+    ExpireIfStep,
     ExpireStep,
     Freeze,
     Handover,
@@ -41,6 +42,7 @@ from shardkv.protocol import (
     Put,
     RaiseFloor,
     Revoke,
+    Step,
     Tag,
     Transact,
     bad_request,
@@ -50,12 +52,13 @@ from shardkv.protocol import (
     decode_command,
     encode_command,
     error,
+    level_of,
     moves_shards,
 )
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
-from shardkv.raftlog.types import FIRST_LEVEL, OPERATIONS_LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, OPERATIONS_LEVEL
 from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
@@ -98,9 +101,10 @@ class _Place(NamedTuple):
     scope: bytes
 
 
-def _grows(command: Transact) -> bool:
-    steps = (*command.steps, *command.otherwise)
-    return any(_grows(step) if isinstance(step, Transact) else not isinstance(step, _SHRINKING) for step in steps)
+def _grows(step: Step) -> bool:
+    if isinstance(step, Transact):
+        return any(map(_grows, (*step.steps, *step.otherwise)))
+    return step.value is not None if isinstance(step, ExpireIfStep) else not isinstance(step, _SHRINKING)
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -162,11 +166,19 @@ class VersionedMachine:
         _, record, scope = self._place(txn, shard)
         return scope if record.state is _SERVING else None
 
+    def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
+        """False for a transaction with a step that is newer than `level`. To an older program that is no command, so no
+        session may remember it (`shardkv.raftlog.sessions`)."""
+        found = self._decode(txn, command)[1]
+        return not isinstance(found, Transact) or level_of(found) <= level
+
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`. The reply is encoded."""
         _, found, shard = self._decode(txn, command)
         if isinstance(found, CodecError):
             return dumps(bad_request(found))
+        if at.level < LEVEL and not self._knows(txn, command, at.level):
+            return dumps(error(Code.BAD_REQUEST, f"level {at.level} does not have this step: run `shardkv upgrade`"))
         if isinstance(found, KeyCommand):
             contents = self._changing.get(shard) or self._begin(txn, shard)
             if isinstance(contents, ShardRecord):
@@ -336,8 +348,8 @@ class VersionedMachine:
                     return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
                 case Method.READ_SHARD:
                     return self.read_shard(txn, *array(args, 4))
-                case Method.TTL:
-                    return self.ttl(txn, array(args, 1)[0], now_ms)
+                case Method.TTL | Method.EXPIRY:
+                    return self.ttl(txn, array(args, 1)[0], now_ms, as_time=method == Method.EXPIRY)
                 case Method.WATCH | Method.CHANGES:
                     shard, prefix, exact, after = array(args, 4)
                     answer = self.watch if method == Method.WATCH else self.changes
@@ -364,8 +376,8 @@ class VersionedMachine:
             return wrong_group(record)
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
-    def ttl(self, txn: ReadTxn, key: Any, now_ms: int) -> list[Any]:
-        """The reply to TTL. Raises `CodecError`."""
+    def ttl(self, txn: ReadTxn, key: Any, now_ms: int, *, as_time: bool = False) -> list[Any]:
+        """The reply to TTL, or with `as_time` to EXPIRY. Raises `CodecError`."""
         shard = shard_of(checked_key(key), self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
@@ -373,6 +385,8 @@ class VersionedMachine:
         row = versioned.live_row(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
         if row is None:
             return error(Code.NO_KEY)
+        if as_time:
+            return [int(Code.OK), row.expires_ms - record.ahead_ms if row.expires_ms else None]
         now_ms = max(now_ms + record.ahead_ms, record.time_ms)
         return [int(Code.OK), max(row.expires_ms - now_ms, 0) if row.expires_ms else None]
 

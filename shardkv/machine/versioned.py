@@ -33,6 +33,11 @@ from shardkv.machine.reasons import Reason, impossible
 from shardkv.machine.shards import ShardRecord, scope_of
 from shardkv.machine.watches import RecentKeys
 from shardkv.protocol import (
+    CLOCK_GAP_MS,
+    IF_EARLIER,
+    IF_EXPIRING,
+    IF_LASTING,
+    IF_LATER,
     KEEP_TTL,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
@@ -45,7 +50,9 @@ from shardkv.protocol import (
     Code,
     Delete,
     DeleteStep,
+    ExpireIfStep,
     ExpireStep,
+    ExpiryStep,
     GetStep,
     KeyCommand,
     Put,
@@ -360,9 +367,29 @@ class _Transaction:
                 if cell.version:
                     cell.expires_ms = self._expires(ttl_ms)
                 return cell.version > 0
+            case ExpireIfStep():
+                return self._expire_if(step, cell)
+            case ExpiryStep():
+                return cell.expires_ms and cell.expires_ms - self._contents.ahead_ms
             case Transact(checks, steps, otherwise):
                 holds = all(self.holds(check) for check in checks)
                 return [holds, *(self.do(inner) for inner in (steps if holds else otherwise))]
+
+    def _expire_if(self, step: ExpireIfStep, cell: _Cell) -> int:
+        """1 if it was done, otherwise 0."""
+        if step.value is not None:
+            self._write(cell, step.value)
+        new, old = self._expires(step.ttl_ms), cell.expires_ms or NEVER_MS
+        if step.at_ms is not None and abs(step.at_ms + self._contents.ahead_ms - new) <= CLOCK_GAP_MS:
+            new = step.at_ms + self._contents.ahead_ms
+        holding = IF_EXPIRING if cell.expires_ms else IF_LASTING
+        holding |= IF_LATER if new > old else IF_EARLIER if new < old else 0
+        if not cell.version or step.only & ~holding:
+            return 0
+        cell.expires_ms = new
+        if new <= self._time_ms:
+            self._do(DeleteStep(step.key), cell)
+        return 1
 
     def _expires(self, ttl_ms: int | None) -> int:
         if ttl_ms is None:

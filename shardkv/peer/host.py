@@ -183,6 +183,7 @@ class _Host:
             access=self._access,
             limits=self._limits,
             on_trouble=replica.trouble,
+            level=replica.level.committed,
         )
         await self._tasks.start(redis.serve, address)
 

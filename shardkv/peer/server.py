@@ -47,7 +47,9 @@ from shardkv.store.failpoints import failpoint
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 WRITES = frozenset((Method.WRITE, Method.MOVE))
-LEADER_READS = frozenset((Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL, Method.TICK, Method.CHANGES))
+LEADER_READS = frozenset(
+    (Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL, Method.EXPIRY, Method.TICK, Method.CHANGES)
+)
 ANYWHERE_READS = frozenset((Method.READ_SHARD, Method.STATUS))
 
 _READS = LEADER_READS | ANYWHERE_READS | {Method.WATCH}

@@ -16,7 +16,7 @@ import trio
 
 from shardkv.client.api import Client
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles
-from shardkv.redis.commands import Action, RedisError, size_of
+from shardkv.redis.actions import Action, Queued, RedisError, size_of
 from shardkv.redis.protocol import CommandReader, encode
 
 READABLE, WRITABLE = select.EPOLLIN, select.EPOLLOUT
@@ -137,6 +137,7 @@ class Connection:
         """Sends its commands to other peers, once it has proved a token."""
         self.reader = CommandReader()
         self.protocol = 2
+        self.database = 0
         self.name = b""
         self.token = b""
         """The id of the token that it has proved."""
@@ -149,7 +150,7 @@ class Connection:
         """The server is about to call `go_on`."""
         self.ends = False
         """Close it when everything is sent."""
-        self.queued: list[Action] | None = None
+        self.queued: list[Queued] | None = None
         """The commands since MULTI."""
         self.queued_bytes = 0
         """How many bytes they have."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from shardkv.redis.commands import WORD_BYTES, RedisError
+from shardkv.redis.actions import WORD_BYTES, RedisError
 
 STRANGER_WORDS = 10
 """The most words in a command of a client that has not proved a token. HELLO needs seven."""

@@ -6,7 +6,7 @@ process sends it to the right peer, with the user's token. So that peer applies 
 
 **Connections** are in `shardkv.redis.connection`. One task reads from all of them, because a task for each one takes three
 times as long. The commands of one connection are done in order. Those that a client sends without waiting for the replies are
-done together, as far as they are alike: then the order counts only in each shard.
+done together, as far as they are alike: reads of one kind, or writes in one shard. So no write overtakes another command.
 
 **The rules**:
 
@@ -40,34 +40,34 @@ from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, tune
 from shardkv.raftlog.net.tcp_server import ServerLimits
-from shardkv.redis.commands import (
+from shardkv.raftlog.types import LEVEL
+from shardkv.redis import multi
+from shardkv.redis.actions import (
     ANY,
-    EXTEND,
-    SCRIPTS,
-    STEPS_TOGETHER,
     SYNTAX,
     TOO_MANY_STEPS,
     WORD_BYTES,
     Action,
     Entry,
-    Job,
-    KeyCalls,
+    Queued,
     RedisError,
-    ReplyTooLarge,
     Results,
     answers,
     error_of,
     integer,
     joined,
-    key_commands,
-    read_at_once,
-    script_of,
+    loudly,
     size_of,
     split,
-    watched,
+    wrong_number,
 )
+from shardkv.redis.calls import KeyCalls
+from shardkv.redis.commands import key_commands
 from shardkv.redis.connection import READABLE, TOGETHER, TOGETHER_BYTES, WRITABLE, Connection, Kept, Unread
-from shardkv.redis.protocol import ABORTED, COMMAND_BYTES, TOO_LONG, encode
+from shardkv.redis.databases import DATABASES, in_database, prefix_of
+from shardkv.redis.jobs import STEPS_TOGETHER, Job, ReplyTooLarge
+from shardkv.redis.protocol import COMMAND_BYTES, TOO_LONG, encode
+from shardkv.redis.scripts import EXTEND, SCRIPTS, script_of
 from shardkv.replies import (
     OK_FIELDS,
     KeyRead,
@@ -188,7 +188,7 @@ class _Share:
 class RedisServer:
     """Answers Redis' clients at one port. `clients_of` is called once for each user. `node` is the number of the
     group that this peer belongs to, and what takes its requests. `access` has the tokens that clients must prove; without
-    it, everybody may do everything."""
+    it, everybody may do everything. `level` returns the level of this peer's group."""
 
     def __init__(
         self,
@@ -199,6 +199,7 @@ class RedisServer:
         access: Access | None = None,
         limits: ServerLimits | None = None,
         on_trouble: Callable[[str], None] = lambda text: None,
+        level: Callable[[], int] = lambda: LEVEL,
     ) -> None:
         self._limits = limits or ServerLimits()
         self._clients_of = clients_of
@@ -210,7 +211,7 @@ class RedisServer:
         self.unread = Unread(self._limits.unread_all_max)
         self._node = node
         self._access = access
-        self._actions = key_commands(wall_ms)
+        self._actions = key_commands(wall_ms, level)
         self._calls = KeyCalls()
         self._others = self._other_commands(wall_ms)
         self._count = 0
@@ -359,18 +360,15 @@ class RedisServer:
             raise RedisError(f"ERR unknown command '{name.decode('latin-1'):.128}', with args beginning with: {shown}")
         self._allow(connection, entry.role)
         entry.check(name, words)
-        if connection.queued is not None and words:
-            connection.queued_bytes += size_of(words)
-            if connection.queued_bytes > COMMAND_BYTES:
-                connection.queued.clear()
-                connection.queued_bytes = COMMAND_BYTES
-                raise RedisError(f"ERR the commands after MULTI have more than {COMMAND_BYTES >> 20} MiB")
+        if connection.queued is not None and name not in _NOT_QUEUED:
+            if name in self._calls.table or name in (b"AUTH", b"HELLO"):
+                raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
+            return multi.queue(connection, Queued(entry.do, words, name in self._actions))
         if name in self._actions:
             return self._act(connection, entry.do(*words))
-        if connection.queued is not None and name not in _WITHIN_MULTI:
-            raise RedisError(f"ERR {name.decode()} is not possible between MULTI and EXEC")
         if name in self._calls.table:
-            return self._call_large(connection, words, entry.do, connection.client, *words)
+            call = partial(entry.do, database=connection.database)
+            return self._call_large(connection, words, call, connection.client, *words)
         return entry.do(connection, *words)
 
     def _allow(self, connection: Connection, needed: Role) -> None:
@@ -383,15 +381,11 @@ class RedisServer:
                 why = f"this command needs the role {needed.name.lower()}, and the token gives {found[1].name.lower()}"
                 raise RedisError(f"NOPERM {why}")
 
-    def _act(self, connection: Connection, action: Action) -> Any:
-        if connection.queued is not None:
-            connection.queued.append(action)
-            return "QUEUED"
-        actions = [action]
+    def _act(self, connection: Connection, action: Action) -> None:
+        actions = [in_database(action, connection.database)]
         if connection.reader.waiting:
             self._add_similar(connection, actions)
         self.ask(connection, actions)
-        return None
 
     def ask(self, connection: Connection, actions: Sequence[Action]) -> None:
         """Begin some actions of the same kind, which the client's role allows."""
@@ -400,13 +394,16 @@ class RedisServer:
             self._nursery.start_soon(self._ask_client, connection, actions)
 
     def _add_similar(self, connection: Connection, actions: list[Action]) -> None:
-        """Take the next commands too, as long as they are of the same kind."""
-        read = actions[0].read
+        """Take the next commands too, while they are of the same kind. Writes must be in one shard: two have no order."""
+        read, router = actions[0].read, connection.client._router
+        shard = None if read else _shard_of(router, actions[0])
+        if not read and shard is None:
+            return
         size = 0
         with suppress(RedisError):  # the next one is no command; `go_on` finds that out, too
             while len(actions) < TOGETHER and size < TOGETHER_BYTES and (words := connection.next()) is not None:
                 action = self._similar(connection, words, read)
-                if action is None:
+                if action is None or (not read and _shard_of(router, action) != shard):
                     connection.give_back(words)
                     return
                 actions.append(action)
@@ -424,7 +421,7 @@ class RedisServer:
             action: Action = entry.do(*words[1:])
         except RedisError:
             return None
-        return action if action.read is read else None
+        return in_database(action, connection.database) if action.read is read else None
 
     def _ask_node(self, connection: Connection, actions: Sequence[Action]) -> bool:
         """Let this peer's own node do some actions, as one request. Returns False if that is not possible."""
@@ -440,7 +437,7 @@ class RedisServer:
             if found is not None:
                 self._answer(connection, actions, answers(actions, found))
             elif reply.code is Code.MAYBE:
-                connection.finish([error_of(Maybe(reason_of(reply)))] * len(actions))
+                self._answer(connection, actions, [error_of(Maybe(reason_of(reply)))] * len(actions))
             elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
                 self._nursery.start_soon(self._ask_client, connection, actions)
             else:
@@ -475,7 +472,7 @@ class RedisServer:
         if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
             self._nursery.start_soon(partial(self._ask_client, connection, actions, large=True))
         else:
-            connection.finish(replies)
+            _finish_actions(connection, actions, replies)
 
     async def _ask_client(self, connection: Connection, actions: Sequence[Action], *, large: bool = False) -> None:
         async def job() -> list[Any]:
@@ -492,7 +489,7 @@ class RedisServer:
             if isinstance(error, ReplyTooLarge) and len(actions) > 1:
                 connection.one_by_one, replies = list(actions), []
         if large:
-            connection.finish(replies)
+            _finish_actions(connection, actions, replies)
         else:
             self._answer(connection, actions, replies)
 
@@ -521,10 +518,10 @@ class RedisServer:
         return {
             b"AUTH": Entry(self._auth, 1, 2, anybody),
             b"HELLO": Entry(self._hello, 0, 7, anybody),
-            b"QUIT": Entry(_quit, 0, 0, anybody),
-            b"PING": Entry(lambda _, *word: word[0] if word else "PONG", 0, 1, read),
+            b"QUIT": Entry(_quit, 0, ANY, anybody),
+            b"PING": Entry(_ping, 0, ANY, read),
             b"ECHO": Entry(lambda _, word: word, 1, 1, read),
-            b"SELECT": Entry(_select, 1, 1, read),
+            b"SELECT": Entry(multi.select, 1, 1, read),
             b"TIME": Entry(lambda _: [b"%d" % part for part in divmod(1000 * wall_ms(), 1_000_000)], 0, 0, read),
             b"CLIENT": Entry(_client, 1, ANY, read),
             b"COMMAND": Entry(self._command, 0, ANY, read),
@@ -533,11 +530,11 @@ class RedisServer:
             b"SCRIPT": Entry(_script, 1, ANY, read),
             b"EVAL": Entry(lambda caller, text, *words: self._run(caller, script_of(text), *words), 2, ANY, write),
             b"EVALSHA": Entry(self._run, 2, ANY, write),
-            b"MULTI": Entry(_multi, 0, 0, read),
-            b"EXEC": Entry(self._exec, 0, 0, read),
-            b"DISCARD": Entry(_discard, 0, 0, read),
-            b"WATCH": Entry(lambda caller, *keys: self._call_large(caller, keys, _watch, caller, keys), 1, ANY, read),
-            b"UNWATCH": Entry(_unwatch, 0, 0, read),
+            b"MULTI": Entry(multi.begin, 0, 0, read),
+            b"EXEC": Entry(self._exec, 0, ANY, read),
+            b"DISCARD": Entry(multi.discard, 0, 0, read),
+            b"WATCH": Entry(self._watch, 1, ANY, read),
+            b"UNWATCH": Entry(multi.unwatch, 0, 0, read),
             TOO_LONG: Entry(_too_long, 0, 0, read),
         }
 
@@ -623,36 +620,51 @@ class RedisServer:
         if integer(count) != 1:
             raise RedisError("ERR this script has one key")
         script.check(b"EVALSHA", words)
-        if script is EXTEND and connection.queued is None:
-            return self._call(connection, self._calls.extend, connection.client, *words)
+        if connection.queued is not None:
+            return multi.queue(connection, Queued(script.do, words, on_keys=True))
+        if script is EXTEND:
+            key = prefix_of(connection.database) + words[0]
+            return self._call(connection, self._calls.extend, connection.client, key, *words[1:])
         return self._act(connection, script.do(*words))
 
-    def _exec(self, connection: Connection) -> Any:
-        queued, watched, broken = connection.queued, connection.watched, connection.broken
-        if queued is None:
+    def _watch(self, connection: Connection, *keys: bytes) -> None:
+        if connection.queued is not None:
+            raise RedisError("ERR WATCH inside MULTI is not allowed")
+        self._call_large(connection, keys, multi.watch, connection, keys)
+
+    def _exec(self, connection: Connection, *words: bytes) -> Any:
+        commands, watched, broken = connection.queued, connection.watched, connection.broken
+        if words:
+            connection.queued = []
+            multi.discard(connection)
+            raise RedisError("EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command")
+        if commands is None:
             raise RedisError("ERR EXEC without MULTI")
         unguarded = connection.failed_watches
-        _discard(connection)
+        multi.discard(connection)
         if unguarded:
             raise RedisError("EXECABORT Transaction discarded because a WATCH on this connection has failed.")
         if broken:
             raise RedisError("EXECABORT Transaction discarded because of previous errors.")
+        queued = multi.actions_of(connection, commands)
         checks = tuple(Check(key, version) for key, version in watched.items())
         command = Transact(checks, tuple(step for action in queued for step in action.steps))
         if not (checks or command.steps):
-            return []
+            return answers(queued, [])
         if len(checks) + len(command.steps) > MAX_STEPS:
             raise RedisError(TOO_MANY_STEPS)
         with suppress(RedisError):
             self._allow(connection, Role.WRITE)
-            return self._call(connection, _execute, connection.client, queued, command)
+            return self._call(connection, multi.execute, connection.client, queued, command)
         # A transaction is an entry of the log, also if it only reads. A reader must not cause one.
-        if any(action.read is None or action.needs_ttl for action in queued):
+        if any(action.read is None or action.needs_ttl for action in queued if action.steps):
             raise RedisError(
                 "NOPERM in MULTI, the role read can neither write nor ask when a key expires. Ask without MULTI"
             )
         keys = [*watched, *(step.key for step in command.steps)]
-        return self._call_large(connection, keys, _execute_reads, connection.client, queued, keys, [*watched.values()])
+        return self._call_large(
+            connection, keys, multi.execute_reads, connection.client, queued, keys, [*watched.values()]
+        )
 
 
 def _allow_files(wanted: int) -> int:
@@ -663,44 +675,28 @@ def _allow_files(wanted: int) -> int:
     return min(wanted, max(files - SPARE_FILES, files // 4))
 
 
-_WITHIN_MULTI = (b"EXEC", b"DISCARD", b"EVAL", b"EVALSHA", b"QUIT")
+_NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)
+"""These commands are looked at when they come, also after MULTI."""
 
 
-async def _execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
-    done = await client._transact(command)
-    return answers(queued, done.results) if done.held else ABORTED
+def _shard_of(router: Router, action: Action) -> int | None:
+    """None if its keys are in several shards, or if the shards are not known yet."""
+    if not router.owner(0):
+        return None
+    shard, *others = {router.shard_of(step.key) for step in action.steps}
+    return None if others else shard
 
 
-async def _execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
-    """The first keys are watched, and must have these versions. The others are those of the steps."""
-    rows = await read_at_once(client, keys)
-    holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
-    return answers(queued, rows[len(versions) :]) if holds else ABORTED
+def _finish_actions(connection: Connection, actions: Sequence[Action], replies: Sequence[Any]) -> None:
+    connection.finish(
+        [loudly(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
+    )
 
 
-async def _watch(connection: Connection, keys: Sequence[bytes]) -> str:
-    if len(connection.watched) + len(keys) > MAX_STEPS:
-        raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
-    connection.watched = {**await watched(connection.client, keys), **connection.watched}
-    connection.failed_watches -= 1
-    return "OK"
-
-
-def _unwatch(connection: Connection) -> str:
-    connection.watched, connection.failed_watches = {}, 0
-    return "OK"
-
-
-def _multi(connection: Connection) -> str:
-    connection.queued, connection.queued_bytes, connection.broken = [], 0, False
-    return "OK"
-
-
-def _discard(connection: Connection) -> str:
-    if connection.queued is None:
-        raise RedisError("ERR DISCARD without MULTI")
-    connection.queued, connection.queued_bytes = None, 0
-    return _unwatch(connection)
+def _ping(_: Connection, *words: bytes) -> bytes | str:
+    if len(words) > 1:
+        raise wrong_number(b"PING")
+    return words[0] if words else "PONG"
 
 
 def _too_long(connection: Connection) -> str:
@@ -710,14 +706,8 @@ def _too_long(connection: Connection) -> str:
     raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
 
 
-def _quit(connection: Connection) -> str:
+def _quit(connection: Connection, *_: bytes) -> str:
     connection.ends = True
-    return "OK"
-
-
-def _select(_: Connection, number: bytes) -> str:
-    if integer(number) != 0:
-        raise RedisError("ERR DB index is out of range: there is only database 0")
     return "OK"
 
 
@@ -746,7 +736,7 @@ def _config(_: Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
     """CONFIG GET: what redis-benchmark asks for."""
     if what.upper() != b"GET":
         raise RedisError("ERR the settings of a peer are in its settings file")
-    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"1"}
+    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"%d" % DATABASES}
     return {name: value for name, value in known.items() if name in map(bytes.lower, names)}
 
 

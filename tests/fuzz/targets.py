@@ -30,7 +30,9 @@ from shardkv.protocol import (
     DeleteShard,
     DeleteStep,
     Expire,
+    ExpireIfStep,
     ExpireStep,
+    ExpiryStep,
     Freeze,
     GetStep,
     Install,
@@ -57,8 +59,11 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.snapshot import unpack_chunk
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES, index_key, state_tables
 from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId
-from shardkv.redis.commands import SCRIPTS, RedisError, answers, glob, joined, key_commands, split
+from shardkv.redis.actions import RedisError, answers, joined, split
+from shardkv.redis.commands import key_commands
+from shardkv.redis.patterns import glob
 from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
+from shardkv.redis.scripts import SCRIPTS
 from shardkv.replies import decode_reply, number_of, outcome_of
 from shardkv.store.data_file import check_pages, verify_pages
 from shardkv.store.directory import DATA_FILE
@@ -83,6 +88,7 @@ READS: dict[Method, list[Any]] = {
     Method.READ_SHARD: [0, 2, b"", 1000],
     Method.STATUS: [],
     Method.TTL: [b"key"],
+    Method.EXPIRY: [b"key"],
     Method.TICK: [0],
     Method.WATCH: [0, b"", False, 0],
     Method.CHANGES: [0, b"", False, 0],
@@ -91,7 +97,12 @@ READS: dict[Method, list[Any]] = {
 TRANSACTION = Transact(
     (Check(b"k", 0),),
     (SetStep(b"k", b"1", 15), AddStep(b"k", 2), AppendStep(b"k", b"0"), GetStep(b"k")),
-    (ExpireStep(b"k", 5), Transact((Check(b"k", None, b"30"),), (DeleteStep(b"k"),))),
+    (
+        ExpireIfStep(b"k", 5, 9, 2),
+        ExpiryStep(b"k"),
+        ExpireStep(b"k", 5),
+        Transact((Check(b"k", None, b"30"),), (DeleteStep(b"k"),)),
+    ),
 )
 RECORDS: dict[tuple[str, str, bytes], Any] = {
     ("log", "meta", b"format"): [2, "lmdb", 0, "log", bytes(16), 1, 0, 1],

@@ -29,11 +29,12 @@ class Box:
         self.sessions_max = sessions_max
         self.engine = MemoryEngine(MemoryDisk(machine.tables))
         self.applied = 0
+        self.level = LEVEL
         self.time_ms = 1_000_000
         """The time of the next entry."""
 
     def now(self) -> AppliedAt:
-        return AppliedAt(LogId(1, self.applied), self.time_ms, LEVEL)
+        return AppliedAt(LogId(1, self.applied), self.time_ms, self.level)
 
     def run(self, op: Operation) -> list[Any]:
         self.applied += 1

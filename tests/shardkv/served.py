@@ -15,6 +15,7 @@ from shardkv.client.api import find_token
 from shardkv.client.router import Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.reasons import in_words
 from shardkv.peer.server import Gate
 from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.machine import Operation
@@ -43,6 +44,8 @@ class Cluster:
         """How often the controller was asked."""
         self.holding = False
         self.held: SimpleQueue[Request] = SimpleQueue()
+        self.wall_ahead_ms = 0
+        """How far the clock of the Redis ports is ahead of the group's time."""
         self.pages = 0
         self.last_token = b""
         """The id of the token with which the group was last asked over the network."""
@@ -79,7 +82,13 @@ class Cluster:
                 self.redis_servers: list[RedisServer] = []
                 for seed, node in enumerate(((1, self._serve), None)):  # the seed makes the numbers of their sessions
                     clients = partial(clients_of, rpc, [f"{host}:{port}"], Random(seed))
-                    redis = RedisServer(clients, lambda: self.box.time_ms, node=node, access=access)
+                    redis = RedisServer(
+                        clients,
+                        lambda: self.box.time_ms + self.wall_ahead_ms,
+                        node=node,
+                        access=access,
+                        level=lambda: self.box.level,
+                    )
                     self.redis_servers.append(redis)
                     self.redis.append((await nursery.start(redis.serve, ("127.0.0.1", 0)))[1])
                 started.set_result(f"{host}:{port}")
@@ -94,7 +103,7 @@ class Cluster:
             if self.holding:
                 self.held.put(request)
             elif request.method == Method.WRITE:
-                request.reply(self.box.run(Operation(*request.args)))
+                request.reply(in_words(self.box.run(Operation(*request.args))))
             else:
                 self.pages += request.method == Method.SCAN
                 request.reply(self.box.read(Method(request.method), *request.args))

@@ -16,7 +16,8 @@ from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.protocol import Check, Code, ExpireStep, GetStep, Method, SetStep, Transact
 from shardkv.raftlog.codec import CodecError
-from shardkv.redis.commands import KeyCalls, watched
+from shardkv.redis.calls import KeyCalls
+from shardkv.redis.jobs import watched
 from shardkv.replies import (
     Change,
     Changes,

@@ -12,6 +12,10 @@ from typing import Any
 
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.protocol import (
+    IF_EARLIER,
+    IF_EXPIRING,
+    IF_LASTING,
+    IF_LATER,
     KEEP_TTL,
     AddStep,
     AppendStep,
@@ -21,7 +25,9 @@ from shardkv.protocol import (
     DeleteShard,
     DeleteStep,
     Expire,
+    ExpireIfStep,
     ExpireStep,
+    ExpiryStep,
     Freeze,
     GetStep,
     Install,
@@ -44,6 +50,12 @@ from shardkv.tools.inspect.words import Row, counted, is_text, named, quoted, sa
 Show = Callable[[bytes], str]
 HOLDER_BYTES = 16
 """The length of the random value with which a client takes a lock."""
+_EXPIRE_IF = {
+    IF_LASTING: "it has no ttl",
+    IF_EXPIRING: "it has a ttl",
+    IF_LATER: "that is later",
+    IF_EARLIER: "that is earlier",
+}
 ROW = b"\0"
 """The first byte of a row's name in a chunk of a shard."""
 
@@ -144,6 +156,12 @@ class Narrator:
                 return f"append {self._value(value)} to {key}"
             case ExpireStep(_, ttl):
                 return f"keep {key} for ever" if ttl is None else f"let {key} expire in {span(ttl)}"
+            case ExpireIfStep(_, ttl, _, only, new):
+                text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
+                wanted = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
+                return f"{text} {span(ttl)}" + (wanted and f" if {wanted}")
+            case ExpiryStep():
+                return f"get the expiry of {key}"
             case DeleteStep():
                 return f"delete {key}"
             case GetStep():
@@ -333,6 +351,8 @@ def _steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any
 def has_written(command: Transact, reply: list[Any]) -> bool:
     """Whether a step of the transaction has written, by its reply."""
     return any(
-        bool(result) if isinstance(step, DeleteStep | ExpireStep) else not isinstance(step, GetStep | Transact)
+        bool(result)
+        if isinstance(step, DeleteStep | ExpireStep | ExpireIfStep)
+        else not isinstance(step, GetStep | ExpiryStep | Transact)
         for step, result in _steps_done(command, reply)
     )

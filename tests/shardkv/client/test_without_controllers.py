@@ -14,7 +14,7 @@ from shardkv.client.router import ASK_S, Routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
-from shardkv.redis.commands import KeyCalls
+from shardkv.redis.calls import KeyCalls
 from shardkv.replies import Hint
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.network import NetConditions

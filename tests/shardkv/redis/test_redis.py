@@ -29,22 +29,17 @@ from shardkv.errors import Unavailable
 from shardkv.protocol import MAX_STEPS, Code, DeleteStep, Transact
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.net.tcp_server import ServerLimits
-from shardkv.redis import commands as redis_commands
+from shardkv.redis import calls as redis_calls
 from shardkv.redis import connection as redis_connection
-from shardkv.redis import server as redis_server
-from shardkv.redis.commands import (
-    KEYS_TOGETHER,
-    PATTERN_BYTES,
-    SCRIPTS,
-    STEPS_TOGETHER,
-    Job,
-    KeyCalls,
-    RedisError,
-    glob,
-    key_commands,
-)
+from shardkv.redis import jobs, multi
+from shardkv.redis.actions import RedisError
+from shardkv.redis.calls import KeyCalls
+from shardkv.redis.commands import key_commands
 from shardkv.redis.connection import STRANGER_COMMANDS, Connection, Kept
+from shardkv.redis.jobs import KEYS_TOGETHER, STEPS_TOGETHER, Job
+from shardkv.redis.patterns import PATTERN_BYTES, glob
 from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
+from shardkv.redis.scripts import SCRIPTS
 from shardkv.redis.server import NAME_BYTES
 from shardkv.replies import TxnOutcome
 from shardkv.tools.cluster.settings import new_token
@@ -89,7 +84,7 @@ COMMANDS: list[tuple[str, Any]] = [
     ("PING", b"PONG"),
     ("ECHO hi", b"hi"),
     ("SELECT 0", b"OK"),
-    ("SELECT 1", "DB index is out of range: there is only database 0"),
+    ("SELECT 16", "DB index is out of range"),
     ("GET a", None),
     ("SET a 1", b"OK"),
     ("get a", b"1"),
@@ -130,7 +125,7 @@ COMMANDS: list[tuple[str, Any]] = [
     ("INCRBY n 10", 11),
     ("DECR n", 10),
     ("DECRBY n 3", 7),
-    ("INCRBY n 9223372036854775807", NO_INTEGER),
+    ("INCRBY n 9223372036854775807", "increment or decrement would overflow"),
     ("INCRBY n 1.5", NO_INTEGER),
     ("DEL a b none", 2),
     ("DELEX c IFEQ x", 0),
@@ -175,7 +170,7 @@ COMMANDS: list[tuple[str, Any]] = [
     ("GET t", None),
     ("DEL t", 0),
     ("LPUSH l 1", "unknown command 'LPUSH', with args beginning with: 'l' '1'"),
-    ("EVAL return(1) 0 x", "this server runs no scripts, except those of the locks of redis-py, coredis and aiocache"),
+    ("EVAL return(1) 0 x", "this server runs no scripts, except those of the libraries that docs/redis.md names"),
     ("EXEC", "EXEC without MULTI"),
 ]
 
@@ -203,7 +198,7 @@ def test_commands_in_one_go_do_the_same_as_one_by_one(shared: Cluster, peer: int
 
 
 def test_long_replies_and_long_commands(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_commands, "REPLY_BYTES", 4 << 20)
+    monkeypatch.setattr(jobs, "REPLY_BYTES", 4 << 20)
     with connected(shared) as client:
         value = bytes(1 << 20)
         client.set("large", value)
@@ -240,7 +235,7 @@ def test_many_keys_are_read_some_at_a_time(shared: Cluster, monkeypatch: pytest.
         sizes.append(len(keys))
         return await call_each(keys, call)
 
-    monkeypatch.setattr(redis_commands, "call_each", counted)
+    monkeypatch.setattr(jobs, "call_each", counted)
     with connected(shared) as client:
         client.set("a", 1)
         assert client.exists(*["a"] * 300) == 300
@@ -321,7 +316,8 @@ def test_multi_is_all_or_nothing(shared: Cluster, peer: int) -> None:
             pipe.set("{m}n", 7)
             assert pipe.execute() == [True]
         assert said(client, "MULTI") == b"OK"
-        assert said(client, "MULTI") == "MULTI is not possible between MULTI and EXEC"
+        assert said(client, "MULTI") == "MULTI calls can not be nested"
+        assert said(client, "DBSIZE") == "DBSIZE is not possible between MULTI and EXEC"
         assert said(client, "EXEC").startswith("Transaction discarded")
         assert [said(client, word) for word in ("MULTI", "EXEC")] == [b"OK", []]
 
@@ -376,7 +372,7 @@ def test_a_scan_goes_on_over_any_connection(shared: Cluster) -> None:
 
 
 def test_a_quick_scan_does_not_end_a_slow_one(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_commands, "CURSORS", 4)
+    monkeypatch.setattr(redis_calls, "CURSORS", 4)
     with connected(shared) as client:
         client.flushdb()
         names = {b"key%02d" % number for number in range(40)}
@@ -614,7 +610,7 @@ def test_a_long_command_is_skipped_in_any_pieces(size: int) -> None:
 
 
 def test_a_connection_may_not_keep_much(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_server, "COMMAND_BYTES", 2000)
+    monkeypatch.setattr(multi, "COMMAND_BYTES", 2000)
     with connected(shared) as client:
         assert said(client, "CLIENT", "SETNAME", "n" * (NAME_BYTES + 1)).startswith("a name has at most")
         assert said(client, "MULTI") == b"OK"

@@ -25,7 +25,8 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.redis import connection as redis_connection
 from shardkv.redis import server as redis_server
-from shardkv.redis.commands import KeyCalls, RedisError
+from shardkv.redis.actions import RedisError
+from shardkv.redis.calls import KeyCalls
 from shardkv.redis.connection import READABLE, Connection, Kept, Unread
 from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
 from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _Share

@@ -24,6 +24,7 @@ from redis.retry import Retry
 import shardkv
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import free_ports, port_is_free
+from tests.shardkv.redis.differential import compare, real_redis
 from tests.test_readme import ROOT, Shell, blocks, commands
 from tests.tools.installed import pip
 
@@ -31,6 +32,7 @@ pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.long]
 
 EXAMPLES = ROOT / "docs/examples/redis"
 PACKAGES = ("redis", "coredis", "trio", "django", "flask", "flask-session", "aiocache", "pytest", "pytest-asyncio")
+PACKAGES += ("django-redis", "pottery")
 OPTIONS = ("--quiet", "--disable-pip-version-check", "--no-input")
 LIMIT_S = 200.0
 
@@ -120,6 +122,13 @@ def test_the_programs_of_debian(url: str) -> None:
     for more in (("-t", "ping_inline,ping_mbulk,set,get,incr,mset"), ("-t", "set,get", "-P", "16")):
         said = run("redis-benchmark", "-p", port, "-a", token, "-r", "1000", "-c", "20", "-n", "2000", "-q", *more)
         assert said.count("requests per second") >= 2 and "rror" not in said, said
+
+
+@pytest.mark.parametrize("peer", range(3))
+def test_real_peers_answer_as_redis_does(url: str, peer: int, tmp_path: Path) -> None:
+    token, port = re.findall(r":(\w+)@.*:(\d+)", url)[0]
+    with real_redis(tmp_path) as theirs:
+        compare(int(port) + peer, token, theirs, seed=100 + peer, protocol=2 + peer % 2, rounds=150)
 
 
 def test_the_commands_of_the_page(tmp_path: Path) -> None:

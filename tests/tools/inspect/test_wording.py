@@ -90,6 +90,10 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         ),
         (p.Transact((p.Check(b"job", 4),), (p.ExpireStep(b"job", 900),)), "renew job for 900 ms if it has version 4"),
         (
+            p.Transact((), (p.ExpireIfStep(b"job", 900, only=p.IF_LATER), p.ExpiryStep(b"job"))),
+            "transact: let job expire in 900 ms if that is later, get the expiry of job",
+        ),
+        (
             p.Transact((p.Check(b"job", None, HOLDER),), (p.DeleteStep(b"job"),)),
             f"unlock job if it is 0x{HOLDER.hex()}",
         ),

@@ -1,0 +1,164 @@
+"""What Redis' commands are made of: errors, arguments, and actions.
+
+Most commands become an `Action`: steps of a transaction, and a function that makes the reply from their results. So
+several of them can be done at once: MULTI collects them, and the server (`shardkv.redis.server`) joins those that a client
+sends without waiting for the replies.
+
+A reply is a Python value: bytes, an integer, None, a list, a dict or a `RedisError`. A str is a status such as OK.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from shardkv.errors import KvError, Maybe, NotANumber, Refused, SeveralShards, Unavailable
+from shardkv.protocol import (
+    COMMAND_ITEMS,
+    MAX_STEPS,
+    Method,
+    Put,
+    SetStep,
+    Step,
+    Transact,
+)
+from shardkv.raftlog.net.access import Role
+from shardkv.replies import StepResult, TxnOutcome
+
+# --- errors ----------------------------------------------------------------------------------------------------------
+
+
+class RedisError(Exception):
+    """An error reply. Its first word is a code that clients know."""
+
+
+class Unsupported(RedisError):
+    """Redis would do this command, but this server cannot. So the other commands of its MULTI are not done either."""
+
+
+SYNTAX = "ERR syntax error"
+TOO_MANY_STEPS = f"ERR a transaction has at most {MAX_STEPS} checks and steps"
+NOT_AN_INTEGER = "ERR value is not an integer or out of range"
+
+
+def error_of(error: KvError) -> RedisError:
+    """The reply for an error of our client."""
+    match error:
+        case Maybe():
+            return RedisError(f"MAYBE the write may have taken effect, or may still do so: {error}")
+        case Unavailable():
+            return RedisError(f"CLUSTERDOWN nothing was done: {error}")
+        case NotANumber() if str(error).endswith("would not fit into 64 bits"):
+            return RedisError("ERR increment or decrement would overflow")
+        case NotANumber():
+            return RedisError(NOT_AN_INTEGER)
+        case Refused() if str(error).endswith(f"more than {COMMAND_ITEMS} items"):
+            return RedisError("ERR too many commands with a condition for one transaction: 200 always fit")
+        case SeveralShards():
+            return RedisError("CROSSSLOT Keys in request don't hash to the same slot")
+    return RedisError(f"ERR {error}")
+
+
+# --- the table -------------------------------------------------------------------------------------------------------
+
+
+class Entry(NamedTuple):
+    """A command: what does it, how many arguments it takes, and the role that it needs."""
+
+    do: Callable[..., Any]
+    least: int
+    most: int
+    role: Role
+
+    def check(self, name: bytes, words: Sequence[bytes]) -> None:
+        """Raises `RedisError` if the number of arguments is wrong."""
+        if not self.least <= len(words) <= self.most:
+            raise wrong_number(name)
+
+
+ANY = 1 << 20
+"""As the greatest number of arguments: only the length of the command is limited."""
+
+
+Results = Sequence[StepResult]
+"""The results of some steps, in order."""
+
+
+class Action(NamedTuple):
+    """What a command does. `answer` makes the reply from the results of the steps. If `read` is GET or TTL, all steps only
+    read, and `GetStep`s need only what this call returns. `needs_ttl`: the reply says when a key expires. `loud`: the
+    library that sends it hides ordinary errors (`loudly`)."""
+
+    steps: tuple[Step, ...]
+    answer: Callable[[Results], Any]
+    read: Method | None = None
+    needs_ttl: bool = False
+    loud: bool = False
+
+
+class Queued(NamedTuple):
+    """A command between MULTI and EXEC. If it is `on_keys`, `do` makes its action. Otherwise `do` gets the connection first,
+    and returns the reply."""
+
+    do: Callable[..., Any]
+    words: Sequence[bytes]
+    on_keys: bool
+
+
+def loudly(reply: Any) -> Any:
+    """The reply of a `loud` action. After an ordinary error django-redis reads, adds and writes, and so loses counts. To
+    redis-py, LOADING is a failed connection, and django-redis passes that on."""
+    if isinstance(reply, RedisError) and str(reply).startswith(("MAYBE", "CLUSTERDOWN", "TRYAGAIN")):
+        return RedisError(f"LOADING {reply}")
+    return reply
+
+
+# --- arguments and replies -------------------------------------------------------------------------------------------
+
+
+def integer(text: bytes) -> int:
+    """An argument that is a number of 64 bits. Raises `RedisError`."""
+    if re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", text) and -(1 << 63) <= (number := int(text)) < 1 << 63:
+        return number
+    raise RedisError(NOT_AN_INTEGER)
+
+
+def wrong_number(name: bytes) -> RedisError:
+    """The reply to a command with too many or too few arguments."""
+    return RedisError(f"ERR wrong number of arguments for '{name.decode('latin-1').lower()}' command")
+
+
+REPLY_BYTES = 8 << 20
+"""The most bytes of values in the replies that are made together."""
+WORD_BYTES = 128
+"""What each argument, or key of a reply, counts in addition to its bytes. It takes about so much memory."""
+
+
+def size_of(words: Sequence[bytes]) -> int:
+    """About how much memory some words take, in bytes."""
+    return sum(map(len, words)) + WORD_BYTES * len(words)
+
+
+def joined(steps: Sequence[Step]) -> Put | Transact:
+    """One command for some steps."""
+    if len(steps) == 1:
+        step = steps[0]
+        if isinstance(step, Transact):
+            return step
+        if isinstance(step, SetStep) and step.ttl_ms is None:
+            return Put(step.key, step.value)
+    return Transact((), tuple(steps))
+
+
+def split(steps: Sequence[Step], result: int | TxnOutcome) -> Results:
+    """The results of some steps, from that of their `joined` command."""
+    if isinstance(result, int) or (len(steps) == 1 and isinstance(steps[0], Transact)):
+        return [result]
+    return result.results
+
+
+def answers(actions: Sequence[Action], results: Results) -> list[Any]:
+    """The replies, from the results of all steps in order."""
+    left = iter(results)
+    return [action.answer([next(left) for _ in action.steps]) for action in actions]

@@ -1,0 +1,216 @@
+"""Commands that make several calls, and are not atomic: those on all keys, and the script that extends a lock."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, OrderedDict
+from itertools import zip_longest
+from random import SystemRandom
+from typing import Any
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.client.in_flight import call_each
+from shardkv.client.session import read_result
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.machine.shards import State
+from shardkv.protocol import (
+    MAX_KEY_BYTES,
+    MAX_STEPS,
+    MAX_TTL_MS,
+    Check,
+    DeleteStep,
+    ExpireStep,
+    GetStep,
+    Method,
+    Transact,
+)
+from shardkv.raftlog.net.access import Role
+from shardkv.redis.actions import (
+    ANY,
+    REPLY_BYTES,
+    SYNTAX,
+    Entry,
+    RedisError,
+    integer,
+    size_of,
+)
+from shardkv.redis.databases import OTHERS, database_of, prefix_of
+from shardkv.redis.patterns import glob, matching
+from shardkv.replies import as_read, statuses_of
+from shardkv.store.records import prefix_stop
+
+CURSORS = 4096
+"""How many places of unfinished SCANs a peer remembers."""
+CURSOR_BITS = 53
+"""Some clients keep a cursor as a number of JavaScript."""
+SCAN_ROWS = 1000
+"""The most keys that one SCAN looks at."""
+PARTS = 32
+"""How many transactions of FLUSHDB run at the same time."""
+REFRESH_S = 1.0
+"""How long DBSIZE waits for the newest configuration, if no group is known for some shard."""
+
+
+class _Search:
+    """The keys of a database that match a pattern."""
+
+    def __init__(self, pattern: bytes, database: int) -> None:
+        begin, self._matches = glob(pattern)
+        self._prefix = prefix_of(database) + begin
+        self._database = database
+        self._pattern_bytes = len(pattern)
+
+    async def page(self, client: Client, shard: int, start: bytes, limit: int) -> tuple[list[bytes], int, bytes | None]:
+        """Those among the next rows of a shard, how many rows that were, and where the next page begins."""
+        if len(self._prefix) > MAX_KEY_BYTES:
+            return [], 0, None
+        rows, after = await client._page(shard, max(start, self._prefix), prefix_stop(self._prefix), limit)
+        skip = len(prefix_of(self._database))
+        keys = [row.key[skip:] for row in rows if database_of(row.key) == self._database]
+        return await matching(keys, self._matches, self._pattern_bytes), len(rows), after
+
+
+async def _count(client: Client, shard: int, prefix: bytes) -> Counter[int]:
+    """How many of a shard's keys with this prefix each database has."""
+    counts = Counter[int]()
+    start: bytes | None = prefix
+    while start is not None:
+        rows, start = await client._page(shard, start, prefix_stop(prefix), SCAN_ROWS)
+        counts.update(database_of(row.key) for row in rows)
+    return counts
+
+
+class KeyCalls:
+    """Commands that need several calls of a client, and are not atomic. The functions in `table` get the client first,
+    and the `database` by its name."""
+
+    def __init__(self) -> None:
+        self._cursors: OrderedDict[int, tuple[int, bytes, int]] = OrderedDict()
+        """Where each SCAN continues: in which shard, and from which key on. And the cursor before."""
+        self._random = SystemRandom()
+        self.table: dict[bytes, Entry] = {
+            b"KEYS": Entry(self.keys, 1, 1, Role.READ),
+            b"SCAN": Entry(self.scan, 1, ANY, Role.READ),
+            b"DBSIZE": Entry(self.dbsize, 0, 0, Role.READ),
+            b"FLUSHDB": Entry(self.flush, 0, ANY, Role.WRITE),
+            b"FLUSHALL": Entry(lambda *args, database: self.flush(*args, database=None), 0, ANY, Role.WRITE),
+        }
+
+    async def keys(self, client: Client, pattern: bytes, *, database: int = 0) -> list[bytes]:
+        """KEYS: all keys that match, in order."""
+        search = _Search(pattern, database)
+        found: list[bytes] = []
+        size = 0
+        for shard in range(await client._shards()):  # `client.scan` would keep a page of each shard
+            start: bytes | None = b""
+            while start is not None:
+                keys, _, start = await search.page(client, shard, start, SCAN_ROWS)
+                found += keys
+                size += size_of(keys)
+                if size > REPLY_BYTES:
+                    raise RedisError("ERR too many keys for one reply: use SCAN")
+        return sorted(found)
+
+    async def scan(self, client: Client, cursor: bytes, *options: bytes, database: int = 0) -> list[Any]:
+        """SCAN: where to continue, and some keys."""
+        if not re.fullmatch(rb"(?:[-+]?[0-9]{1,20})?", cursor):
+            raise RedisError("ERR invalid cursor")
+        number = int(cursor or b"0")
+        given = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
+        for name, value in zip_longest(map(bytes.upper, options[::2]), options[1::2]):
+            if name not in given or value is None or (name == b"COUNT" and integer(value) < 1):
+                raise RedisError(SYNTAX)
+            given[name] = value
+        search, left = _Search(given[b"MATCH"], database), min(int(given[b"COUNT"]), SCAN_ROWS)
+        shard, start = self._place(number)
+        if given[b"TYPE"].lower() != b"string":
+            return [b"0", []]
+        shards = await client._shards()
+        found: list[bytes] = []
+        while left > 0 and shard < shards:
+            keys, seen, after = await search.page(client, shard, start, left)
+            found += keys
+            left -= seen
+            shard, start = (shard + 1, b"") if after is None else (shard, after)
+        return [b"%d" % (self._cursor(shard, start, number) if shard < shards else 0), found]
+
+    def _place(self, cursor: int) -> tuple[int, bytes]:
+        if not cursor:
+            return 0, b""
+        if cursor not in self._cursors:
+            raise RedisError("ERR invalid cursor: this peer does not know it, or has forgotten it. Begin again with 0")
+        shard, start, before = self._cursors[cursor]
+        self._cursors.pop(before, None)  # a client repeats only its last call
+        return shard, start
+
+    def _cursor(self, shard: int, start: bytes, before: int) -> int:
+        """A new number for a place. Each SCAN has its own numbers, so it cannot make another one's invalid."""
+        number = self._random.getrandbits(CURSOR_BITS) | 1
+        self._cursors[number] = shard, start, before
+        if len(self._cursors) > CURSORS:
+            self._cursors.popitem(last=False)
+        return number
+
+    async def dbsize(self, client: Client, *, database: int = 0) -> int:
+        """DBSIZE: the number of keys. While shards move, it may leave some out."""
+        shards, router = range(await client._shards()), client._router
+        if not all(map(router.owner, shards)):
+            with trio.move_on_after(REFRESH_S):
+                await router.refresh()
+        keys: dict[int, int] = {}
+        for shard in shards:
+            if shard not in keys and router.owner(shard):
+                await client._page(shard, b"", b"", 1)  # finds the group, and its leader, which knows the newest state
+                statuses = read_result(await client._read(Method.STATUS, [], shard), statuses_of)
+                keys.update((one.shard, one.rows) for one in statuses if one.state == State.SERVING.name.lower())
+        counts = Counter[int]()
+        for shard in filter(keys.get, keys):  # a shard knows only how many keys all databases have together
+            counts += await _count(client, shard, prefix_of(database) or OTHERS)
+        return counts[database] if database else max(sum(keys.values()) - (counts.total() - counts[0]), 0)
+
+    async def flush(self, client: Client, *how: bytes, database: int | None = 0) -> str:
+        """FLUSHDB: delete the keys that exist now. Without a database, FLUSHALL."""
+        if [*map(bytes.upper, how)] not in ([], [b"SYNC"], [b"ASYNC"]):
+            raise RedisError(SYNTAX)
+        try:
+            await self._flush(client, database)
+        except (Unavailable, Refused) as error:
+            raise Maybe(f"some keys may be deleted: {error}") from error
+        return "OK"
+
+    async def _flush(self, client: Client, database: int | None) -> None:
+        async def delete(keys: tuple[bytes, ...]) -> None:
+            try:
+                await client._transact(Transact((), tuple(map(DeleteStep, keys))))
+            except Refused:
+                if not (half := len(keys) // 2):
+                    raise
+                await delete(keys[:half])  # the request may be too long for the server
+                await delete(keys[half:])
+
+        prefix = prefix_of(database or 0)
+        for shard in range(await client._shards()):
+            start: bytes | None = prefix
+            while start is not None:
+                parts: list[tuple[bytes, ...]] = []
+                while start is not None and len(parts) < PARTS:
+                    rows, start = await client._page(shard, start, prefix_stop(prefix), MAX_STEPS)
+                    if keys := tuple(row.key for row in rows if database in (None, database_of(row.key))):
+                        parts.append(keys)
+                for failed in (await call_each(parts, delete)).values():
+                    if failed is not None:
+                        raise failed
+
+    async def extend(self, client: Client, key: bytes, token: bytes, ttl: bytes, replace: bytes = b"0") -> int:
+        """The script that adds to the time of a lock, if it is still the caller's and has one."""
+        row = as_read((await client._transact(Transact((), (GetStep(key),)))).results[0])
+        if row is None or row.value != token or row.ttl_ms is None:
+            return 0
+        ttl_ms = integer(ttl) + (0 if replace == b"1" else row.ttl_ms)
+        if ttl_ms <= 0:
+            return 1
+        step = ExpireStep(key, min(ttl_ms, MAX_TTL_MS))
+        done = await client._transact(Transact((Check(key, version=row.version),), (step,)))
+        return int(done.held)

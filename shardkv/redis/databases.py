@@ -1,0 +1,49 @@
+"""The databases of SELECT. The keys of database 0 are those of the cluster. The keys of the others have a prefix there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from shardkv.protocol import Step, Transact
+from shardkv.redis.actions import Action, RedisError, integer
+
+DATABASES = 16
+OTHERS = b"__redis_db"
+"""All prefixes begin with this. They have no braces, so a key's {tag} still chooses its shard."""
+_PREFIXES = [b"", *(b"%b%d:" % (OTHERS, number) for number in range(1, DATABASES))]
+_NUMBERS = {prefix: number for number, prefix in enumerate(_PREFIXES)}
+
+
+def selected(text: bytes) -> int:
+    """The argument of SELECT. Raises `RedisError`."""
+    number = integer(text)
+    if not -(1 << 31) <= number < 1 << 31:
+        raise RedisError(f"ERR value is out of range, value must between {-(1 << 31)} and {(1 << 31) - 1}")
+    if not 0 <= number < DATABASES:
+        raise RedisError("ERR DB index is out of range")
+    return number
+
+
+def prefix_of(database: int) -> bytes:
+    """What the keys of a database begin with, in the cluster."""
+    return _PREFIXES[database]
+
+
+def database_of(key: bytes) -> int:
+    """The database that a key of the cluster belongs to."""
+    return _NUMBERS.get(key[: key.find(b":") + 1], 0)
+
+
+def in_database(action: Action, database: int) -> Action:
+    """The action with the keys that it has in the cluster."""
+    return action._replace(steps=_prefixed(action.steps, _PREFIXES[database])) if database else action
+
+
+def _prefixed(steps: Iterable[Step], prefix: bytes) -> tuple[Step, ...]:
+    def one(step: Step) -> Step:
+        if not isinstance(step, Transact):
+            return step._replace(key=prefix + step.key)
+        checks = tuple(check._replace(key=prefix + check.key) for check in step.checks)
+        return Transact(checks, _prefixed(step.steps, prefix), _prefixed(step.otherwise, prefix))
+
+    return tuple(map(one, steps))

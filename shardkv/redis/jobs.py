@@ -1,0 +1,222 @@
+"""How a client does actions, and reads keys for WATCH and for the MULTI of a reader."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Any
+
+from shardkv.arguments import key_bytes
+from shardkv.client.api import Client
+from shardkv.client.in_flight import call_each
+from shardkv.client.session import get_result, read_result
+from shardkv.config import shard_of
+from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable
+from shardkv.protocol import (
+    DeleteStep,
+    ExpiryStep,
+    Method,
+    Put,
+)
+from shardkv.redis.actions import (
+    REPLY_BYTES,
+    Action,
+    RedisError,
+    error_of,
+    joined,
+    split,
+)
+from shardkv.replies import (
+    KeyRead,
+    StepResult,
+    reads_of,
+    ttl_ms_of,
+)
+
+KEYS_TOGETHER = 64
+"""How many keys to read at a time."""
+STEPS_TOGETHER = 128
+"""The most steps in one transaction, unless they must be one."""
+
+
+class ReplyTooLarge(RedisError):
+    """The values of some reads have more than `REPLY_BYTES`."""
+
+
+async def _get_some(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
+    """The results of `GetStep`s for the first keys, at least one. They are read at one moment, in one group, and have at
+    most 1 MiB. (`Client.get_many` has no such limit.) Raises `KvError`."""
+    if len(keys) > 1:
+        reply = await client._read(Method.GET_MANY, [list(keys)], keys[0])
+        if rows := read_result(reply, reads_of):
+            return rows
+    reply = await client._read(Method.GET, [keys[0]], keys[0])  # unlike GET_MANY, this follows a shard that has moved
+    row = get_result(reply)
+    return [None if row is None else KeyRead(*row)]
+
+
+class Job:
+    """Some actions that a client does at once. In each shard their steps are a transaction, in the order of the actions.
+    There is no order between shards, so several actions that write must be in one. Only steps that are transactions
+    themselves are all or nothing across several keys. When `gone` returns true, nobody wants the replies, and nothing more
+    is read."""
+
+    def __init__(self, client: Client, actions: Sequence[Action], gone: Callable[[], bool] = lambda: False) -> None:
+        self._client = client
+        self._actions = actions
+        self._gone = gone
+        self._steps = [(number, step) for number, action in enumerate(actions) for step in action.steps]
+        self._results: list[StepResult] = [None] * len(self._steps)
+        self._errors: dict[int, KvError] = {}
+        """By the numbers of the actions."""
+        self._size = 0
+        """How many bytes of values it keeps."""
+
+    async def replies(self) -> list[Any]:
+        """Do them, and return their replies. Raises `ReplyTooLarge`."""
+        match self._actions[0].read:
+            case Method.GET:
+                await self._get_all()
+            case Method.TTL:
+                for part in self._parts():
+                    await call_each(part, self._find_ttl)
+            case _:
+                await self._write_all()
+        left = iter(self._results)
+        replies = []
+        for number, action in enumerate(self._actions):
+            results = [next(left) for _ in action.steps]
+            failed = self._errors.get(number)
+            if (
+                isinstance(failed, Unavailable | Refused)
+                and action.read is None
+                and any(row is not None for row in results)
+            ):
+                failed = Maybe(f"a part was done: {failed}")
+            replies.append(action.answer(results) if failed is None else error_of(failed))
+        return replies
+
+    def _parts(self) -> Iterator[list[int]]:
+        """The numbers of the steps to read, some at a time. What has failed is left out."""
+        for at in range(0, len(self._steps), KEYS_TOGETHER):
+            if self._gone():
+                return
+            part = range(at, min(at + KEYS_TOGETHER, len(self._steps)))
+            yield [number for number in part if self._steps[number][0] not in self._errors]
+
+    def _fail(self, owners: Iterable[int], error: KvError) -> None:
+        """These actions have failed. If the outcome of one was unknown already, it stays so."""
+        for owner in owners:
+            if not isinstance(self._errors.get(owner), Maybe):
+                self._errors[owner] = error.with_traceback(None)  # which has this job: a cycle
+
+    async def _get_all(self) -> None:
+        for part in self._parts():
+            groups: defaultdict[int, list[int]] = defaultdict(list)
+            for number in part:
+                owner, step = self._steps[number]
+                try:
+                    groups[self._client._router.owner(key_bytes(step.key))].append(number)
+                except Refused as refused:
+                    self._fail([owner], refused)
+            await call_each(map(tuple, groups.values()), self._get_in_group)
+            if self._size > REPLY_BYTES:
+                raise ReplyTooLarge(f"ERR the values have more than {REPLY_BYTES >> 20} MiB: read fewer keys at a time")
+
+    async def _get_in_group(self, numbers: Sequence[int]) -> None:
+        while numbers and self._size <= REPLY_BYTES:
+            try:
+                rows = await _get_some(self._client, [self._steps[number][1].key for number in numbers])
+            except KvError as error:
+                self._fail([self._steps[number][0] for number in numbers], error)
+                return
+            for number, row in zip(numbers, rows, strict=False):
+                self._results[number] = row
+                self._size += len(row.value) if row else 0
+            numbers = numbers[len(rows) :]
+
+    async def _find_ttl(self, number: int) -> None:
+        owner, step = self._steps[number]
+        try:
+            key, method = key_bytes(step.key), Method.EXPIRY if isinstance(step, ExpiryStep) else Method.TTL
+            ms = read_result(await self._client._read(method, [key], key), ttl_ms_of)
+            self._results[number] = ms if method is Method.EXPIRY else KeyRead(b"", 0, ms)
+        except NoKey:
+            pass
+        except KvError as error:
+            self._fail([owner], error)
+
+    async def _write_all(self) -> None:
+        """All shards at once."""
+        try:
+            shards = await self._client._shards()
+        except KvError as error:
+            self._fail(range(len(self._actions)), error)
+            return
+        numbers: defaultdict[int, list[int]] = defaultdict(list)
+        for number, (_, step) in enumerate(self._steps):
+            numbers[shard_of(step.key, shards)].append(number)
+        await call_each(numbers, lambda shard: self._write(numbers[shard]))
+
+    async def _write(self, numbers: Sequence[int]) -> None:
+        """Do the steps in one shard. Only DEL may need several transactions."""
+        part: list[int] = []
+        for _, group in groupby(numbers, lambda number: self._steps[number][0]):
+            steps = list(group)
+            for at in range(0, len(steps), STEPS_TOGETHER):
+                piece = steps[at : at + STEPS_TOGETHER]
+                if len(part) + len(piece) > STEPS_TOGETHER:
+                    await self._transact(part)
+                    part = []
+                part += piece
+        await self._transact(part)
+
+    async def _transact(self, numbers: Sequence[int]) -> None:
+        owners = dict.fromkeys(self._steps[number][0] for number in numbers)
+        steps, client = [self._steps[number][1] for number in numbers], self._client
+        command = joined(steps)
+        try:
+            done = await client._write(command) if isinstance(command, Put) else await client._transact(command)
+        except (NotANumber, SeveralShards, Refused) as error:  # one of them is impossible, so none was done
+            half = len(numbers) // 2
+            if len(owners) > 1:
+                parts = [[number for number in numbers if self._steps[number][0] == owner] for owner in owners]
+            elif half and all(isinstance(self._steps[number][1], DeleteStep) for number in numbers):
+                parts = [list(numbers[:half]), list(numbers[half:])]  # the values may be too large for one transaction
+            else:
+                self._fail(owners, error)
+                return
+            for part in parts:
+                await self._transact(part)
+        except KvError as error:
+            self._fail(owners, error)
+        else:
+            for number, result in zip(numbers, split(steps, done), strict=True):
+                self._results[number] = result
+
+
+async def watched(client: Client, keys: Sequence[bytes]) -> dict[bytes, int]:
+    """WATCH: the versions of keys, 0 for those that are missing."""
+    versions: dict[bytes, int] = {}
+    left = sorted(map(key_bytes, keys), key=client._router.owner)
+    while left:
+        found = [row.version if row else 0 for row in await _get_some(client, left[:KEYS_TOGETHER])]
+        versions.update(zip(left, found, strict=False))
+        del left[: len(found)]
+    return versions
+
+
+async def read_at_once(client: Client, keys: Sequence[bytes]) -> list[KeyRead | None]:
+    """The results of `GetStep`s in one shard at one moment, without a write, and without the times until they expire."""
+    shards = await client._shards()
+    if len({shard_of(key_bytes(key), shards) for key in keys}) > 1:
+        raise SeveralShards("the keys are in several shards")
+    distinct = list(dict.fromkeys(keys))
+    for _ in range(2):  # the first attempt may only find out where the shard is now
+        found = dict(zip(distinct, await _get_some(client, distinct), strict=False))
+        if len(found) == len(distinct) and sum(len(row.value) for key in keys if (row := found[key])) <= REPLY_BYTES:
+            return [found[key] for key in keys]
+    raise RedisError(
+        "ERR the keys cannot be read at one moment: their values have more than 1 MiB, or their shard moves"
+    )

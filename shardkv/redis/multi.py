@@ -1,0 +1,104 @@
+"""MULTI, EXEC and WATCH. The commands between MULTI and EXEC become one transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from shardkv.client.api import Client
+from shardkv.protocol import MAX_STEPS, Transact
+from shardkv.redis.actions import Action, Queued, RedisError, Results, Unsupported, answers, size_of
+from shardkv.redis.connection import Connection
+from shardkv.redis.databases import in_database, prefix_of, selected
+from shardkv.redis.jobs import read_at_once, watched
+from shardkv.redis.protocol import ABORTED, COMMAND_BYTES
+
+
+def begin(connection: Connection) -> str | RedisError:
+    """MULTI."""
+    if connection.queued is not None:
+        return RedisError("ERR MULTI calls can not be nested")  # not raised: the transaction goes on
+    connection.queued, connection.queued_bytes, connection.broken = [], 0, False
+    return "OK"
+
+
+def queue(connection: Connection, command: Queued) -> str:
+    """Keep a command until EXEC. Raises `RedisError` if there is no room."""
+    assert connection.queued is not None
+    connection.queued_bytes += size_of(command.words or [b""])
+    if connection.queued_bytes > COMMAND_BYTES:
+        connection.queued.clear()
+        connection.queued_bytes = COMMAND_BYTES
+        raise RedisError(f"ERR the commands after MULTI have more than {COMMAND_BYTES >> 20} MiB")
+    connection.queued.append(command)
+    return "QUEUED"
+
+
+def discard(connection: Connection) -> str:
+    """DISCARD."""
+    if connection.queued is None:
+        raise RedisError("ERR DISCARD without MULTI")
+    connection.queued, connection.queued_bytes = None, 0
+    return unwatch(connection)
+
+
+async def watch(connection: Connection, keys: Sequence[bytes]) -> str:
+    """WATCH."""
+    if len(connection.watched) + len(keys) > MAX_STEPS:
+        raise RedisError(f"ERR a client can watch at most {MAX_STEPS} keys")
+    prefix = prefix_of(connection.database)
+    connection.watched = {**await watched(connection.client, [prefix + key for key in keys]), **connection.watched}
+    connection.failed_watches -= 1
+    return "OK"
+
+
+def unwatch(connection: Connection) -> str:
+    """UNWATCH."""
+    connection.watched, connection.failed_watches = {}, 0
+    return "OK"
+
+
+def select(connection: Connection, number: bytes) -> str:
+    """SELECT."""
+    connection.database = selected(number)
+    return "OK"
+
+
+def actions_of(connection: Connection, queued: Sequence[Queued]) -> list[Action]:
+    """What EXEC does. A command with wrong arguments has no steps, and its reply is the error. A command about the connection
+    has none either: it is done when its reply is made, so only if the transaction was. Raises `Unsupported`."""
+    database, actions = connection.database, []
+    for do, words, on_keys in queued:
+        try:
+            if on_keys:
+                actions.append(in_database(do(*words), database))
+                continue
+            if do is select:
+                database = selected(*words)
+            actions.append(Action((), partial(_reply, partial(do, connection, *words))))
+        except Unsupported:
+            raise
+        except RedisError as error:
+            actions.append(Action((), partial(_reply, partial(RedisError, *error.args))))
+    return actions
+
+
+def _reply(do: Callable[[], Any], _: Results) -> Any:
+    try:
+        return do()
+    except RedisError as error:
+        return RedisError(*error.args)
+
+
+async def execute(client: Client, queued: Sequence[Action], command: Transact) -> Any:
+    """The reply to EXEC."""
+    done = await client._transact(command)
+    return answers(queued, done.results) if done.held else ABORTED
+
+
+async def execute_reads(client: Client, queued: Sequence[Action], keys: Sequence[bytes], versions: list[int]) -> Any:
+    """The same without a write. The first keys are watched, and must have these versions. The others are the steps'."""
+    rows = await read_at_once(client, keys)
+    holds = [row.version if row else 0 for row in rows[: len(versions)]] == versions
+    return answers(queued, rows[len(versions) :]) if holds else ABORTED

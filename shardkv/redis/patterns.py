@@ -1,0 +1,70 @@
+"""The patterns of KEYS and SCAN."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import trio
+
+from shardkv.redis.actions import (
+    RedisError,
+)
+
+PATTERN_BYTES = 1024
+"""The longest pattern. Much longer ones would stop the peer while they are read."""
+MATCH_WORK = 200_000
+"""Bytes of keys times bytes of the pattern, after which others have their turn. That takes at most about 1 ms."""
+_SPECIAL = re.compile(rb"[*?\[\\]")
+_TOKEN = re.compile(rb"\*+|\?|\[(\^?(?:\\.|[^\]]-.|[^\]])*)\]?|\\?(.)", re.DOTALL)
+
+
+def glob(pattern: bytes) -> tuple[bytes, Callable[[bytes], Any]]:
+    """What all keys that match a pattern begin with, and a function that says whether such a key matches. Patterns have `*`,
+    `?`, `[abc]`, `[^abc]`, `[a-z]`, and a backslash before a character that stands for itself."""
+    if len(pattern) > PATTERN_BYTES:
+        raise RedisError(f"ERR a pattern has at most {PATTERN_BYTES} bytes")
+    special = _SPECIAL.search(pattern)
+    prefix = pattern if special is None else pattern[: special.start()]
+    if pattern == prefix + b"*":
+        return prefix, lambda key: True
+    pieces = [b""]
+    for token in _TOKEN.finditer(pattern):
+        if token[0][:1] == b"*":
+            pieces.append(b"")
+        else:
+            pieces[-1] += b"." if token[0] == b"?" else _one_of(token[1]) if token[2] is None else re.escape(token[2])
+    first, *others = pieces
+    if others:
+        # After a star, the first place where a piece fits is as good as any later one. Without `?>` some patterns would
+        # take for ever.
+        first += b"".join(b"(?>.*?%b)" % piece for piece in others[:-1]) + b".*" + others[-1]
+        first = b"(?=.)" + first  # in Redis, only a single star matches the empty key
+    return prefix, re.compile(first, re.DOTALL).fullmatch
+
+
+async def matching(keys: Iterable[bytes], matches: Callable[[bytes], Any], pattern_bytes: int) -> list[bytes]:
+    """The keys that match."""
+    found = []
+    work = 0
+    for key in keys:
+        if matches(key):
+            found.append(key)
+        work += len(key) * pattern_bytes
+        if work >= MATCH_WORK:
+            work = 0
+            await trio.lowlevel.checkpoint()
+    return found
+
+
+def _one_of(inside: bytes) -> bytes:
+    """The regular expression for what stands in brackets."""
+    other = inside[:1] == b"^"
+    ranges = b""
+    for escaped, low, high in re.findall(rb"\\(.)|(.)(?:-(.))?", inside[other:], re.DOTALL):
+        first, last = sorted(((escaped or low)[0], (escaped or high or low)[0]))
+        ranges += b"\\x%02x-\\x%02x" % (first, last)
+    if not ranges:
+        return b"." if other else b"(?!)"
+    return b"[^%b]" % ranges if other else b"[%b]" % ranges

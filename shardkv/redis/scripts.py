@@ -1,0 +1,98 @@
+"""The scripts of known libraries. There is no Lua: a script is known by its SHA-1, and becomes an action."""
+
+from __future__ import annotations
+
+from hashlib import sha1
+
+from shardkv.protocol import (
+    AddStep,
+    Check,
+    DeleteStep,
+    ExpireStep,
+    GetStep,
+    Transact,
+)
+from shardkv.raftlog.net.access import Role
+from shardkv.redis.actions import (
+    Action,
+    Entry,
+    RedisError,
+    Results,
+    Unsupported,
+    integer,
+)
+from shardkv.redis.commands import held, set_if_equal
+from shardkv.replies import as_outcome, as_read
+
+
+def _release(key: bytes, token: bytes) -> Action:
+    """Give a lock back, if it is still the caller's."""
+    return Action((Transact((Check(key, value=token),), (DeleteStep(key),)),), held)
+
+
+def _renew(key: bytes, token: bytes, ttl: bytes) -> Action:
+    """Begin the time of a lock again, if it is still the caller's."""
+    steps = (ExpireStep(key, ttl_ms),) if (ttl_ms := integer(ttl)) > 0 else ()
+    return Action((Transact((Check(key, value=token),), steps),), held)
+
+
+def _left(key: bytes, token: bytes) -> Action:
+    """For how many ms a lock is still the caller's. 0 if it is not, or does not expire."""
+
+    def answer(found: Results) -> int:
+        row = as_read(found[0])
+        return max(row.ttl_ms or 0, 0) if row is not None and row.value == token else 0
+
+    return Action((GetStep(key),), answer)
+
+
+def _replace(key: bytes, value: bytes, old: bytes, *ttl: bytes) -> Action:
+    """Store a value if the key has the old one."""
+    action = set_if_equal(key, value, old, *ttl)
+    return action._replace(answer=lambda found: action.answer(found) or 0)
+
+
+def _add(key: bytes, amount: bytes) -> Action:
+    """INCRBY."""
+    return Action((AddStep(key, integer(amount)),), lambda found: found[0], loud=True)
+
+
+def _add_if_present(key: bytes, amount: bytes) -> Action:
+    """INCRBY if the key exists. Otherwise the reply is null."""
+    step = Transact((Check(key),), _add(key, amount).steps)
+    return Action((step,), lambda found: next(iter(as_outcome(found[0]).results), None), loud=True)
+
+
+def _extend(*words: bytes) -> Action:
+    """Add to the time of a lock. This takes two calls: see `KeyCalls.extend`."""
+    raise Unsupported("ERR this script is not possible between MULTI and EXEC")
+
+
+EXTEND = Entry(_extend, 3, 4, Role.WRITE)
+_RELEASE, _RENEW = Entry(_release, 2, 2, Role.WRITE), Entry(_renew, 3, 3, Role.WRITE)
+SCRIPTS = {
+    b"c3f8721cbb97f72bc19e972846bd7aaf91901658": _RELEASE,  # redis-py
+    b"a4e8783852e6b949f9ef3a97212805108459a890": EXTEND,  # its versions 3 to 7
+    b"f335028e570b0f7f958d558097d9857b8dd9b09b": EXTEND,  # from version 8 on
+    b"1cac51482acf5858da00f6d685d68f886cd6b6b2": _RENEW,
+    b"86adac77e1e4eac7090cbbe12386ad98a2b4124c": _RENEW,
+    b"ea535b5ce831428455ea063dc10eadacff025884": _RELEASE,  # coredis
+    b"e1439414a5c955ffdfc945cec183032fc9948d27": EXTEND,  # its versions 4 and 5
+    b"e03e083d81632b90688e6621ceb7b922dea67c5d": EXTEND,
+    b"ae3671744a5dbb24ea37ef607b8b10ac7856d43e": _RELEASE,  # aiocache
+    b"782e993d12091daacc7a3164ddf5c4624fe56042": Entry(_replace, 3, 5, Role.WRITE),
+    b"f4a7da3e5d8ea3b46642af08427151cae0190400": Entry(_add_if_present, 2, 2, Role.WRITE),  # django-redis
+    b"4d15273b16b10c15e1d9202cbe93c959ab7d250b": Entry(_add, 2, 2, Role.WRITE),
+    b"f5f7bd3a3aa4a63c507c1155c5ea1219b350d992": Entry(_left, 2, 2, Role.WRITE),  # pottery
+    b"ba015a80261b616e7a62d35df0b8e3edbe6c9414": _RENEW,
+    b"a4aada0b36710970eedaaaeec4a6b7d8c78c4f80": _RELEASE,
+}
+"""By the SHA-1 of each script, what it does with a key and its arguments."""
+
+
+def script_of(text: bytes) -> bytes:
+    """The SHA-1 of a script. Raises `RedisError` if it is none of `SCRIPTS`."""
+    digest = sha1(text).hexdigest().encode()
+    if digest not in SCRIPTS:
+        raise RedisError("ERR this server runs no scripts, except those of the libraries that docs/redis.md names")
+    return digest
