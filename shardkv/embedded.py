@@ -44,6 +44,7 @@ from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, Read
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.store.writer import CLOSE_S, ThreadWriter
+from shardkv.user_files import user_path
 
 # --- the folder ------------------------------------------------------------------------------------------------------
 
@@ -296,6 +297,13 @@ class FolderServer:
 # --- to open it ------------------------------------------------------------------------------------------------------
 
 
+def _place(folder: str | os.PathLike[str]) -> Path:
+    try:
+        return user_path(folder).absolute()
+    except ValueError as problem:
+        raise Refused(str(problem)) from problem
+
+
 def _unopened(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Client]:
     server = FolderServer(folder)
     # No reply is ever lost, so the server need not remember this client.
@@ -316,7 +324,7 @@ async def open(folder: str | os.PathLike[str], *, deadline_s: float | None = DEA
     Raises `Unavailable` if another process has the folder, or if it is damaged. Raises `Refused` if there is something
     else in it.
     """
-    async with in_use(*_unopened(Path(folder).absolute(), deadline_s)) as client:
+    async with in_use(*_unopened(_place(folder), deadline_s)) as client:
         yield client
 
 
@@ -326,6 +334,6 @@ def open_sync(folder: str | os.PathLike[str], *, deadline_s: float | None = DEAD
 
     The folder is opened by the first call, and belongs to the process that makes it. So a web server may call
     `open_sync` before it forks one worker. Several workers need a cluster."""
-    path = Path(folder).absolute()
+    path = _place(folder)
     check_place(path)
     return SyncClient(partial(_unopened, path, deadline_s))

@@ -3,7 +3,7 @@
 The peer writes its events to standard output, one per line. With `--json` they are objects with the keys `event`,
 `time` (unix ms), `monotonic` (seconds), `name`, and these:
 
-    imported    nothing else: the program is loaded, but nothing on the disk was opened yet
+    imported    nothing else: the program is loaded, but nothing on the disk was opened yet. Only with `--json`
     recovered   boot, term, last, applied, config, state_hash: what is on the disk, before a port is opened
     listening   address
     leader      term           follower   term, leader
@@ -24,7 +24,6 @@ uses no command line library.
 from __future__ import annotations
 
 import ctypes
-import errno
 import gc
 import json
 import os
@@ -40,9 +39,9 @@ from typing import TYPE_CHECKING, Any
 from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.peer.settings import PeerSettings
-from shardkv.raftlog.net.address import address_text, is_loopback
-from shardkv.tools.cluster.settings import read_settings
-from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.raftlog.net.address import CannotListen, is_loopback
+from shardkv.tools.cluster.settings import read_settings, refuse_other_shards
+from shardkv.tools.cluster.toml_file import SettingsError, exposure
 
 if TYPE_CHECKING:
     import trio
@@ -90,8 +89,6 @@ VIEW_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "--vi
 """Shows a peer's disk to callers (`shardkv.peer.disk_views`)."""
 EXPORT_COMMAND = (sys.executable, "-P", "-m", "shardkv.tools.inspect.verbs", "export", "{}")
 """Writes an export before the log is compacted (`shardkv.peer.exports`)."""
-
-_ADDRESS_ERRORS = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, errno.EPERM})
 
 
 RunPeer = Callable[..., Awaitable[None]]
@@ -170,6 +167,8 @@ def serve(
             export_command=EXPORT_COMMAND,
             failpoints=failpoints is not None,
         )
+        refuse_other_shards(file, settings)
+        exposed = exposure(file)
         settings.certificate  # noqa: B018  # raises if it cannot be used
     except (SettingsError, OSError, ValueError) as error:
         return report.fail(str(error), USAGE)
@@ -178,10 +177,13 @@ def serve(
         return report.fail(f"{settings.name}: {old}", STORAGE)
     if failpoints is not None and not is_loopback(settings.listen[0]):
         return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", USAGE)
-    return _serve(settings, report, new, failpoints, host or _host)
+    insecure = INSECURE if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
+    return _serve(settings, report, new, failpoints, host or _host, [text for text in (exposed, insecure) if text])
 
 
-def _serve(settings: PeerSettings, report: EventWriter, new: bool, failpoints: str | None, host: PeerKind) -> int:
+def _serve(
+    settings: PeerSettings, report: EventWriter, new: bool, failpoints: str | None, host: PeerKind, warnings: list[str]
+) -> int:
     import trio
 
     run, create = host(settings)
@@ -196,17 +198,21 @@ def _serve(settings: PeerSettings, report: EventWriter, new: bool, failpoints: s
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-    report({"event": "imported"})
-    if settings.encrypt is False and not is_loopback(settings.listen[0]):
-        report({"event": "trouble", "text": INSECURE})
+    if report.as_json:
+        report({"event": "imported"})
+    for text in warnings:
+        report({"event": "trouble", "text": text})
     code = OK
     try:
         if new:
+            from shardkv.tools.cluster.peer_directory import refuse_foreign
+
             settings.directory.parent.mkdir(parents=True, exist_ok=True)
             if (settings.directory / "log").exists():
                 return report.fail(
                     f"{settings.name}: {settings.directory} exists already: start the peer without --new", STORAGE
                 )
+            refuse_foreign(settings)
             create(settings)
         elif not has_data(settings.directory):
             first = f"its first start of all needs --new: `shardkv serve --new {settings.name}.toml`"
@@ -216,11 +222,7 @@ def _serve(settings: PeerSettings, report: EventWriter, new: bool, failpoints: s
         code = report.fail(f"{settings.name}: {leaves(group)[0]}", STORAGE)
     except* OSError as group:
         error = leaves(group)[0]
-        if not isinstance(error, OSError) or error.errno not in _ADDRESS_ERRORS:
-            raise
-        code = report.fail(
-            f"{settings.name}: cannot listen on {address_text(settings.listen)}: {error.strerror or error}", ADDRESS
-        )
+        code = report.fail(f"{settings.name}: {error}", ADDRESS if isinstance(error, CannotListen) else STORAGE)
     return code
 
 

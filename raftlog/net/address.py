@@ -8,6 +8,10 @@ from collections.abc import Iterable, Mapping
 Address = tuple[str, int]
 
 
+class CannotListen(OSError):
+    """A port cannot be opened. The message names it."""
+
+
 def parse_address(text: str) -> Address:
     """Split `host:port` or `[IPv6]:port`. Raises `ValueError`, which says what is wrong."""
     host, colon, port = text.rpartition(":")

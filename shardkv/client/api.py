@@ -73,7 +73,7 @@ from shardkv.protocol import (
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tls import caller_context
@@ -97,6 +97,7 @@ from shardkv.replies import (
 )
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
 
 # --- one client ------------------------------------------------------------------------------------------------------
 
@@ -370,6 +371,8 @@ class Client:
         Other clients may write between the reads. Each key has its own deadline, which starts when its request is
         sent.
         """
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"get_many needs a list of keys, not the one key {keys!r:.60}")
         wanted, limit = {key: key_bytes(key) for key in keys}, self._deadline(deadline_s)
 
         async def one(key: K) -> Versioned | KvError:
@@ -489,8 +492,8 @@ def _as_sent(result: StepResult) -> Any:
 # --- connecting ------------------------------------------------------------------------------------------------------
 
 Where = str | os.PathLike[str] | Sequence[str]
-"""A cluster: the "host:port" of a controller, a list of several, or the cluster's directory, which contains
-`cluster.toml`."""
+"""A cluster: the "host:port" of a controller, several in a list or with commas between them, or the cluster's
+directory, which contains `cluster.toml`."""
 
 
 class Options(TypedDict, total=False):
@@ -566,7 +569,7 @@ def find_token(
 ) -> Token | None:
     """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
     cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
-    folder = folder or Path(os.environ.get("SHARDKV_DIR", DEFAULT_FOLDER))
+    folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_FOLDER)
     if text is not None:
         token = Token.parse(text) if text else None
     elif text := os.environ.get("SHARDKV_TOKEN"):
@@ -576,30 +579,32 @@ def find_token(
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
     else:
         try:
-            token = Token.parse((folder / TOKEN_FILE).read_text(encoding="ascii"))
-        except (OSError, UnicodeDecodeError):
+            token = Token.parse(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES))
+        except OSError:
             token = None
+        except ValueError as error:
+            raise ValueError(f"{folder / TOKEN_FILE}: {error}") from None
     if ca is None:
         ca = os.environ.get("SHARDKV_CA") or (folder / CA_FILE if os.path.lexists(folder / CA_FILE) else "")
     if token is None or not ca:
         return token
-    caller_context(path := Path(ca).absolute())
+    caller_context(path := user_path(ca).absolute())
     return replace(token, ca=path)
 
 
 def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
     """The addresses of the controllers, and the options, with what the cluster's directory says. Raises `ValueError`."""
+    if unknown := sorted(options.keys() - Options.__annotations__.keys()):
+        raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None
-    addresses = (where,) if isinstance(where, str) else where
     try:
-        if isinstance(addresses, os.PathLike):
-            raise ValueError("a path")
-        for address in addresses:
-            parse_address(address)
+        addresses = address_list(where)
     except ValueError:
         if not isinstance(where, str | os.PathLike):
             raise
-        folder = Path(where)
+        folder = user_path(where)
+        if isinstance(where, str) and ":" in where and "/" not in where and not folder.exists():
+            raise
         addresses, cluster = read_contact(folder)
         options = {**options, "cluster": cluster}
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:

@@ -6,7 +6,7 @@ the host opens a port.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from random import SystemRandom
 from typing import Protocol
@@ -26,13 +26,14 @@ from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.shard_check import compare_shards
 from shardkv.peer.shard_views import ShardViews
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
 from shardkv.protocol import NEEDS
 from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Access, Role, token_id
-from shardkv.raftlog.net.address import Address, address_text
+from shardkv.raftlog.net.address import Address, CannotListen, address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
@@ -60,7 +61,7 @@ MakeService = Callable[[Replica, GroupServer], Service]
 async def host(replica: Replica, stop: trio.Event, make_service: MakeService | None = None) -> None:
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
-    Returns early if the replica sets its `damage` or `shrink`. Raises `OSError` if a port cannot be opened.
+    Returns early if the replica sets its `damage` or `shrink`. Raises `CannotListen` if a port cannot be opened.
     """
     try:
         with replica.scope:
@@ -134,13 +135,17 @@ class _Host:
     async def run(self) -> None:
         """Open the ports, and work until the tasks are cancelled."""
         replica, settings, tasks = self._replica, self._replica.settings, self._tasks
+        with replica.reading() as txn:
+            replica.machine.shard_count(txn)  # raises if the disk has another number
         if self._access is not None:
             controllers = ControllerCaller(replica.rpc, settings.controllers, rng=SystemRandom())
             self._tokens = TokenWatch(self._access, controllers, settings.directory, self._port.check_tokens)
             tasks.start_soon(self._tokens.run, replica.trouble)
         if settings.metrics is not None:
-            await tasks.start(MetricsServer(self._admin.brief_status, self._records).serve, settings.metrics)
-        address = await tasks.start(self._port.serve, settings.listen)
+            await self._listen(
+                "metrics", MetricsServer(self._admin.brief_status, self._records).serve, settings.metrics
+            )
+        address = await self._listen("listen", self._port.serve, settings.listen)
         if settings.redis is not None:
             await self._serve_redis(settings.redis)
         replica.on_event({"event": "listening", "address": address_text(address)})
@@ -159,6 +164,14 @@ class _Host:
         if self._free_bytes is not None:
             status["free_bytes"] = self._free_bytes
         return status
+
+    async def _listen(self, setting: str, serve: Callable[..., Awaitable[None]], address: Address) -> Address:
+        try:
+            bound: Address = await self._tasks.start(serve, address)
+        except (OSError, UnicodeError) as error:  # the second for a name that no name server may be asked for
+            why = getattr(error, "strerror", None) or error
+            raise CannotListen(f"cannot listen on {address_text(address)}: {why} (the setting `{setting}`)") from error
+        return bound
 
     def _not_for_the_group(self, request: Request) -> None:
         if self._shards is not None and self._shards.on_request(request, self._tasks):
@@ -185,7 +198,7 @@ class _Host:
             on_trouble=replica.trouble,
             level=replica.level.committed,
         )
-        await self._tasks.start(redis.serve, address)
+        await self._listen("redis", redis.serve, address)
 
     async def _watch_disk(self) -> None:
         replica = self._replica
@@ -232,15 +245,16 @@ class AddressReport:
         return False
 
     async def run(self) -> None:
-        """Run until the controllers have the address."""
+        """Run until the controllers have the address. Raises `FormatMismatch` if they have another number of shards."""
         if self._controllers is not None:
             names = {self._settings.name: self._settings.address_of(self._settings.peer)}
             while True:
                 try:
                     await self._controllers.call(REPORT, [self._settings.gid, names], deadline_s=None)
-                    return
+                    break
                 except Refused:  # they have another token; their log says so
                     await trio.sleep(REPORT_AGAIN_S)
+            await compare_shards(self._controllers, self._settings.shards)
 
 
 async def run_peer(settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:

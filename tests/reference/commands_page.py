@@ -23,7 +23,8 @@ HEAD = """\
 With `--help`, each command also shows examples and the keys of its JSON. `shardkv --version` shows the version.
 
 {codes}
-Most commands end with 130 after Ctrl-C. Where a command has other codes or says more, that is below.
+Most commands end with 130 after Ctrl-C, with 141 if nobody reads their output any more, and with 70 and a traceback
+for a bug. Where a command has other codes or says more, that is below.
 
 Many commands have these options. They stand in brackets behind the command, and all its other options below it.
 """

@@ -21,7 +21,7 @@ from shardkv.tools.cli.common import (
     told_to_end,
 )
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
 
 def _cluster(folder: Path) -> Any:
@@ -99,6 +99,7 @@ def up(
 
     with one_line_errors():
         _check_layout(folder)
+        _advise(folder, redis, shards)
 
     async def work(cluster: Any) -> None:
         with _keys_in(source, folder, shards) as keys:
@@ -127,6 +128,27 @@ def up(
 
     told_to_end()
     _do(folder, work)
+
+
+def _advise(folder: Path, redis: int, shards: int) -> None:
+    """Say what may not be meant, before anything is made."""
+    from shardkv.tools.cluster.claim import other_files, refuse_other_data
+    from shardkv.tools.cluster.settings import read_manifest
+
+    manifest = read_manifest(folder)
+    if manifest is None:
+        refuse_other_data(folder)
+        if others := other_files(folder):
+            warn(
+                f"{folder} has other files, such as {others[0]!r:.60}: they stay, and the cluster's are put beside them"
+            )
+    count = shards if manifest is None else manifest.shards
+    if redis and count > 1 and not _given("shards") and (manifest is None or not manifest.redis):
+        warn(
+            f"the cluster has {count} shards, and MULTI and MSET work only on keys of one shard: give such keys the same "
+            f"part in braces, as in {{user7}}:name. For a single shard, as in one Redis, make a new cluster with "
+            f"`shardkv up --groups 1 --shards 1 --redis {redis}` in a new --dir"
+        )
 
 
 def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextManager[Any]:
@@ -231,7 +253,7 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
     """Create a new directory for a peer whose disk is lost. Its group fills it.
 
     A majority of the group must be running. It fills the new disk. What is left of the old directory is kept as
-    NAME.replaced.
+    NAME.replaced. If it is a link or a mount point, or has other files, it stays, and the old data moves to `replaced` in it.
 
     If `shardkv up` runs the cluster, the peer is started too. If `shardkv init` made it, run this command on the peer's
     machine; --dir is the folder with NAME.toml. Then start the peer with `shardkv serve NAME.toml`, without --new.

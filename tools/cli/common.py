@@ -3,6 +3,9 @@
 Exit codes of every command: 0 done; 1 negative result (no such key, another version, problems found, a failed run); 2
 wrong options or a wrong file; 3 it cannot be opened, reached or done in time; 4 the outcome of a write is unknown.
 
+A command need not catch errors: `Commands` tells those of `one_line_errors` in one line. `parameters` and `streams` say what
+else all commands get.
+
 Results go to standard output, everything else to standard error, and progress only if that is a terminal.
 """
 
@@ -20,8 +23,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.places import DEFAULT_FOLDER, pid_file
+from shardkv.tools.cli.parameters import apply_rules
+from shardkv.tools.cli.streams import OutputLost, rich_console
 from shardkv.tools.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
+from shardkv.user_files import BadText
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
@@ -47,7 +54,21 @@ class _ShownFailure(click.ClickException):
 @contextmanager
 def one_line_errors() -> Iterator[None]:
     """Turn every error that can be told in a line into a `Failure` with its exit code; also out of a group of tasks."""
-    from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
+    try:
+        yield
+    except (Exception, BaseExceptionGroup) as error:  # tidy: to look into groups; the unknown goes on
+        leaf = leaves(error)[0]
+        if isinstance(leaf, KeyboardInterrupt | OutputLost | Failure | click.ClickException | click.exceptions.Exit):
+            raise leaf from leaf.__cause__
+        if (code := _exit_code(leaf)) is None:
+            raise
+        raise Failure(f"{'it may have happened or not: ' if code == MAYBE else ''}{_words(leaf)}", code) from error
+
+
+def _exit_code(error: BaseException) -> int | None:
+    """None for a defect."""
+    if isinstance(error, OSError | MemoryError):  # then nothing more may be imported
+        return UNREACHABLE
     from shardkv.raftlog.codec import CodecError
     from shardkv.raftlog.net.base import NetworkError
     from shardkv.store.engine import StoreError
@@ -55,32 +76,23 @@ def one_line_errors() -> Iterator[None]:
     from shardkv.tools.cluster.processes import ProcessError
     from shardkv.tools.cluster.toml_file import SettingsError
 
-    try:
-        yield
-    except (Exception, BaseExceptionGroup) as error:  # tidy: to look into groups; the unknown goes on
-        match leaf := leaves(error)[0]:
-            case NoKey() | VersionMismatch():
-                code = NEGATIVE
-            case Refused() | CodecError() | SettingsError() | WrongCall():
-                code = USAGE
-            case Maybe():
-                code = MAYBE
-            case Unavailable() | NetworkError() | StoreError() | ClusterError() | ProcessError() | OSError():
-                code = UNREACHABLE
-            case KeyboardInterrupt():
-                raise leaf from error
-            case _:
-                raise
-        if isinstance(leaf, BrokenPipeError):
-            raise leaf from error
-        raise Failure(f"{'it may have happened or not: ' if code == MAYBE else ''}{_words(leaf)}", code) from error
+    match error:
+        case NoKey() | VersionMismatch():
+            return NEGATIVE
+        case Refused() | CodecError() | SettingsError() | WrongCall() | BadText():
+            return USAGE
+        case Maybe():
+            return MAYBE
+        case Unavailable() | NetworkError() | StoreError() | ClusterError() | ProcessError():
+            return UNREACHABLE
+    return None
 
 
 def _words(error: BaseException) -> str:
     """What went wrong, for people."""
     if isinstance(error, OSError) and error.filename is not None and error.strerror:
         return f"{os.fsdecode(error.filename)}: {error.strerror}"
-    return str(error)
+    return "there is not enough memory" if isinstance(error, MemoryError) else str(error)
 
 
 def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
@@ -139,9 +151,19 @@ class Commands(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         """Run a command. Whoever runs click then shows its `Failure`."""
         try:
-            return super().invoke(ctx)
+            with one_line_errors():
+                return super().invoke(ctx)
         except Failure as failure:
             raise _ShownFailure(failure) from failure
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Click suggests only commands that are loaded."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.exceptions.NoSuchCommand as error:
+            raise click.exceptions.NoSuchCommand(args[0], possibilities=self._places, ctx=ctx) from error
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """The names, in the order of the table."""
@@ -154,6 +176,7 @@ class Commands(click.Group):
         module, _, function = self._places[cmd_name].partition(":")
         command = getattr(import_module(f".{module}", self.package), function)
         assert isinstance(command, click.Command)
+        apply_rules(command)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -220,13 +243,13 @@ def _token(folder: Path | None) -> Token | None:
 def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:
     """The cluster's id (b"" if it is not known), the token to use, and the controllers' addresses, as told or as the
     cluster's directory has them. `folder` may be None only with `connect`."""
-    from shardkv.raftlog.net.address import address_text, parse_address
+    from shardkv.raftlog.net.address import address_list
     from shardkv.tools.cluster.processes import is_locked
     from shardkv.tools.cluster.settings import need_manifest
 
     if connect is not None:
         try:
-            addresses = tuple(address_text(parse_address(text.strip())) for text in connect.split(","))
+            addresses = address_list(connect)
         except ValueError as error:
             fail(f"--connect: {error}", USAGE)
         return b"", _token(folder), addresses
@@ -287,6 +310,4 @@ def key_of(text: str) -> str | bytes:
 
 def put_table(table: Any) -> None:
     """A `rich` table; as wide as it likes where nobody looks at a terminal."""
-    from rich.console import Console
-
-    Console(highlight=False, width=None if sys.stdout.isatty() else 200).print(table)
+    rich_console(sys.stdout, None if sys.stdout.isatty() else 200).print(table)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.tools.cli.common import Group, client_options, one_line_errors, put_out, run, seeds_of
-from shardkv.tools.failure import USAGE, fail, warn
+from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient
@@ -203,10 +204,10 @@ async def _take_in(client: ControllerClient, gid: int, addresses: tuple[str, ...
 
 
 def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
-    from shardkv.raftlog.net.address import address_text, parse_address
+    from shardkv.raftlog.net.address import address_list
 
     try:
-        return tuple(address_text(parse_address(text)) for text in addresses)
+        return address_list(addresses) if addresses else ()
     except ValueError as error:
         fail(f"--address: {error}", USAGE)
 
@@ -328,7 +329,7 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
     """Show what became of a join, leave or move that timed out.
 
     The error message of that command contains the REQUEST, 32 hex digits. `ctrl status` also shows it while it waits, and
-    `ctrl history --json` afterwards.
+    `ctrl history --json` afterwards. Exit code 1 if the controllers do not know the request.
 
     \b
     Example: shardkv ctrl request 8f0c5a1de2b34c7796a0e1d2c3b4a596
@@ -341,6 +342,8 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
         put_out({"state": str(state), "num": num, "why": why})
     else:
         click.echo(": ".join(part for part in (str(state), f"configuration {num}" if num else "", why) if part))
+    if str(state) == "unknown":
+        sys.exit(NEGATIVE)
 
 
 @ctrl.command()

@@ -23,7 +23,8 @@ from shardkv.tools.cli.common import (
     tell,
     text_fields,
 )
-from shardkv.tools.failure import warn
+from shardkv.tools.cli.streams import OutputLost
+from shardkv.tools.failure import MAYBE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
@@ -40,9 +41,14 @@ _VERSION = click.option(
 T = TypeVar("T")
 
 
+def has_store(folder: Path) -> bool:
+    """Whether the folder has a database. A folder that is only named `state` is somebody else's."""
+    return any((folder / "state").glob("*.mdb"))
+
+
 def with_client(folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a client of the cluster, or of the store in the folder."""
-    if connect is None and (folder / "state").is_dir():
+    if connect is None and has_store(folder):
 
         async def here() -> T:
             import shardkv
@@ -65,6 +71,25 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
             return await work(kv)
 
     return run(go, blocks=False)
+
+
+def _confirm(as_json: bool, key: str, fields: dict[str, int], text: str) -> None:
+    """Print the result of a write. If that fails, the exit code must not say that nothing was written."""
+    try:
+        put_out({**text_fields("key", raw(key)), **fields}) if as_json else click.echo(text)
+    except OutputLost as error:
+        fail(f"it was done, but {error}", MAYBE)
+
+
+def _value_from_input() -> bytes:
+    from shardkv.protocol import MAX_VALUE_BYTES
+
+    if sys.stdin.isatty():
+        tell("type the value, then press Ctrl-D")
+    data = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
+    if len(data) > MAX_VALUE_BYTES:
+        fail(f"a value has at most {MAX_VALUE_BYTES} bytes, and the input has more", USAGE)
+    return data
 
 
 @click.command()
@@ -110,14 +135,15 @@ def put(
 
     JSON keys: key, version. Exit codes: 1 the key has another version, 4 it may have been stored.
     """
-    if value == "-" and sys.stdin.isatty():
-        tell("type the value, then press Ctrl-D")
-    data = sys.stdin.buffer.read() if value == "-" else raw(value)
+    from shardkv.arguments import ttl_ms
+
+    try:
+        ttl_ms(ttl)
+    except TypeError:
+        fail(f"--ttl {ttl:g}: this is too long", USAGE)
+    data = _value_from_input() if value == "-" else raw(value)
     new = with_client(folder, connect, deadline, lambda kv: kv.put(key_of(key), data, version, ttl=ttl))
-    if as_json:
-        put_out({**text_fields("key", raw(key)), "version": new})
-    else:
-        click.echo(f"version {new}")
+    _confirm(as_json, key, {"version": new}, f"version {new}")
 
 
 @click.command()
@@ -134,7 +160,7 @@ def add(key: str, amount: int, folder: Path, connect: str | None, deadline: floa
     JSON keys: key, value. Exit codes: 2 the value is not a number, 4 it may have been added.
     """
     new = with_client(folder, connect, deadline, lambda kv: kv.add(key_of(key), amount))
-    put_out({**text_fields("key", raw(key)), "value": new}) if as_json else click.echo(new)
+    _confirm(as_json, key, {"value": new}, str(new))
 
 
 @click.command()
@@ -152,10 +178,7 @@ def delete(
     JSON keys: key, version. Exit codes: 1 no such key or another version, 4 it may have been deleted.
     """
     old = with_client(folder, connect, deadline, lambda kv: kv.delete(key_of(key), version))
-    if as_json:
-        put_out({**text_fields("key", raw(key)), "version": old})
-    else:
-        click.echo(f"deleted version {old}")
+    _confirm(as_json, key, {"version": old}, f"deleted version {old}")
 
 
 @click.command()

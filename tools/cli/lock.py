@@ -17,7 +17,7 @@ import trio
 
 from shardkv.errors import LockLost
 from shardkv.tools.cli.common import json_option, place_options, raw
-from shardkv.tools.cli.data import with_client
+from shardkv.tools.cli.data import has_store, with_client
 from shardkv.tools.cluster.processes import open_process
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
@@ -84,7 +84,11 @@ def lock(
     Exit code 3: the lock was not free in time, or was lost.
     --json: name, token, exit_code, on standard error at the end.
     """
-    if connect is None and (folder / "state").is_dir():
+    from shardkv.protocol import MAX_TTL_MS
+
+    if ttl > MAX_TTL_MS / 1000:
+        fail(f"--ttl {ttl:g}: this is too long", USAGE)
+    if connect is None and has_store(folder):
         fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", USAGE)
 
     async def work(kv: Client) -> int:

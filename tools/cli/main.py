@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import sys
 
 import click
 
 from shardkv.tools.cli.common import INTERRUPTED
 from shardkv.tools.cli.legacy import WithOldCommands
+from shardkv.tools.cli.streams import OutputLost, guard_streams
 from shardkv.tools.failure import UNREACHABLE, USAGE, Failure, warn
+
+DEFECT = 70
+"""EX_SOFTWARE of sysexits.h."""
+READER_GONE = 141
+"""As a shell shows a program that SIGPIPE has ended."""
 
 SECTIONS = {
     "Run a cluster": {
@@ -88,41 +93,52 @@ def cli() -> None:
 
 def main(command: click.Command = cli) -> None:
     """Run what the process was called with, and end the process."""
+    guard_streams()
+    try:
+        try:
+            code = _run(command)
+        finally:
+            sys.stdout.flush()
+    except OutputLost as error:
+        if not error.reader_is_gone:
+            warn(str(error))
+        code = READER_GONE if error.reader_is_gone else UNREACHABLE
+    except Exception:  # noqa: BLE001  # tidy: Python would exit with 1, which is a result
+        sys.excepthook(*sys.exc_info())
+        warn("this is a bug in shardkv, or in code that it was given to run")
+        code = DEFECT
+    sys.exit(code)
+
+
+def _run(command: click.Command) -> int:
+    """Returns the exit code."""
     if not __debug__:
         warn("python -O takes away the assertions that guard the data: run without -O")
-        sys.exit(USAGE)
+        return USAGE
     try:
         code = command.main(standalone_mode=False)
-        # `--help` and the like return their exit code, commands return nothing.
-        sys.stdout.flush()
-        sys.exit(code if isinstance(code, int) else 0)
-    except click.exceptions.Abort:
-        sys.exit(INTERRUPTED)
-    except KeyboardInterrupt:
-        sys.exit(INTERRUPTED)
+        return code if isinstance(code, int) else 0  # `--help` and the like return their exit code, commands nothing
+    except (click.exceptions.Abort, KeyboardInterrupt):
+        return INTERRUPTED
     except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message())
-        sys.exit(0)
+        return 0
     except click.UsageError as error:
         where = error.ctx.command_path if error.ctx is not None else "shardkv"
         quotes = "; text with spaces needs quotes" if "unexpected extra argument" in error.format_message() else ""
-        warn(f"{error.format_message().removesuffix('.')}{quotes} (see `{where} --help`)")
-        sys.exit(error.exit_code)
+        warn(f"{' '.join(error.format_message().split()).removesuffix('.')}{quotes} (see `{where} --help`)")
+        return error.exit_code
     except ImportError as error:
         if error.name != "shardkv.compiled":
             raise
         warn(error.msg)
-        sys.exit(UNREACHABLE)
+        return UNREACHABLE
     except Failure as error:
         warn(error.message)
-        sys.exit(error.exit_code)
+        return error.exit_code
     except click.ClickException as error:
         error.show()
-        sys.exit(error.exit_code)
-    except BrokenPipeError:
-        # Whoever read our output went away. Nothing more can be said there, also not at the exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        sys.exit(1)
+        return error.exit_code
 
 
 if __name__ == "__main__":

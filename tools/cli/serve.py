@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.places import CA_FILE, MANIFEST_FILE, settings_file
+from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
 from shardkv.tools.failure import USAGE, fail
 
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     metavar="HOST:PORT,...",
     help="The peers of a shard group; once for each group. They are numbered from 1 in this order.",
 )
+@click.option(
+    "--shards", default=12, type=click.IntRange(1, 1 << 14), show_default=True, help="It never changes later."
+)
 @click.option("--store", type=click.Choice(["kvraft", "kvsrv"]), default="kvraft", show_default=True)
 @click.option("--lease-reads", is_flag=True, help="Leaders answer gets under their lease.")
 @click.option("--tls", is_flag=True, help="Also encrypt connections within one machine.")
@@ -39,6 +43,7 @@ def init(
     folder: Path,
     controllers: tuple[str, ...],
     groups: tuple[str, ...],
+    shards: int,
     store: str,
     lease_reads: bool,
     tls: bool,
@@ -80,6 +85,7 @@ def init(
     manifest = Manifest(
         new_cluster_id(),
         specs,
+        shards=shards,
         store=store,
         local=False,
         lease_reads=lease_reads,
@@ -96,17 +102,21 @@ def init(
 
 
 def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
-    """Write all files of a new cluster. It overwrites no certificate and no key."""
+    """Write all files of a new cluster. It overwrites nothing."""
+    from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
     from shardkv.tools.cluster.settings import write_manifest
     from shardkv.tools.cluster.toml_file import write_durably
 
     with one_line_errors():
-        folder.mkdir(parents=True, exist_ok=True)
         if (folder / MANIFEST_FILE).exists():
             fail(f"{folder / MANIFEST_FILE} exists already: a cluster is made once; use another --out", USAGE)
-        for name in (*certificates, CA_FILE):
-            if (folder / name).exists():
+        refuse_other_data(folder)
+        peers = (settings_file(folder, name).name for name in manifest.names())
+        for name in (*certificates, CA_FILE, SECRET_FILE, TOKEN_FILE, *peers):
+            if os.path.lexists(folder / name):
                 fail(f"{folder / name} exists already: use another --out, and put your own files there later", USAGE)
+        folder.mkdir(parents=True, exist_ok=True)
+        ignore_in_git(folder, quietly=True)
         for name, text in certificates.items():
             write_durably(folder / name, text, secret=True)
         for gid in manifest.groups:
@@ -124,16 +134,16 @@ def _certificates(names: list[str]) -> dict[str, str]:
 
 
 def _addresses(option: str, texts: str) -> tuple[str, ...]:
-    from shardkv.raftlog.net.address import address_text, parse_address
+    from shardkv.raftlog.net.address import address_list
     from shardkv.tools.cluster.settings import MAX_GROUP_PEERS
 
     try:
-        found = [parse_address(text.strip()) for text in texts.split(",")]
+        found = address_list(texts)
     except ValueError as error:
         fail(f"{option}: {error}", USAGE)
     if len(found) > MAX_GROUP_PEERS:
         fail(f"{option}: {len(found)} peers, at most {MAX_GROUP_PEERS} are allowed", USAGE)
-    return tuple(address_text(address) for address in found)
+    return found
 
 
 @click.command()

@@ -18,6 +18,7 @@ import trio
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run
+from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network
 
@@ -175,10 +176,9 @@ async def _show(cluster: Any, every: float, count: int | None, as_json: bool, li
     from contextlib import nullcontext
 
     import trio
-    from rich.console import Console
     from rich.live import Live
 
-    console = Console(highlight=False)
+    console = rich_console(sys.stdout)
     shown = 0
     before = await take_sample(cluster)
     with Live(console=console, auto_refresh=False, screen=True) if live else nullcontext() as screen:

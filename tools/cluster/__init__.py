@@ -6,6 +6,7 @@ fork_server, processes    start peers, find them again, send them signals
 peer_calls                calls about peers: their state, the leader of a group
 folder_source             fill a new cluster with the keys of a folder
 local                     `LocalCluster`: start, stop and change a cluster on this machine
+peer_directory            whose data a directory has, and how it is set aside
 replacement               give a peer a new disk
 """
 

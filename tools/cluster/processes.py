@@ -398,9 +398,9 @@ def _open_files(pid: int) -> set[str]:
 
 
 def has_data(directory: Path) -> bool:
-    """Whether a peer's data directory exists and is not empty."""
+    """Whether a peer's data directory exists and is not empty. What a new disk has does not count."""
     try:
-        return any(directory.iterdir())
+        return any(path.name != "lost+found" for path in directory.iterdir())
     except (FileNotFoundError, NotADirectoryError):
         return False
 

@@ -5,7 +5,7 @@ works over the network. It does this:
 
 1. Ask the group to accept a new incarnation of the peer (`shardkv.raftlog.membership`). This needs a majority without
    the peer.
-2. Keep what is left of the old directory as NAME.replaced.
+2. Keep what is left of the old directory (`peer_directory.set_aside`).
 3. Write the new incarnation into the peer's settings file, and into `cluster.toml` if there is one.
 4. Create the new directory. The peer will recover its data from the group.
 5. Start the peer, if `shardkv up` runs this cluster.
@@ -17,7 +17,6 @@ Each try uses a new incarnation.
 from __future__ import annotations
 
 import secrets
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,9 +28,10 @@ from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import NO_MAJORITY, LogId
-from shardkv.store.directory import has_owner, sync_directory
+from shardkv.store.directory import has_owner
 from shardkv.tools.cluster.local import ASK_AGAIN_S, ClusterError, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.peer_calls import admit_replacement, leader_among, network
+from shardkv.tools.cluster.peer_directory import aside_place, refuse_foreign, set_aside
 from shardkv.tools.cluster.settings import (
     MAX_INCARNATION,
     Manifest,
@@ -43,7 +43,6 @@ from shardkv.tools.cluster.settings import (
 
 REPLACE_S = 20.0
 """How long the group may take to agree."""
-ASIDE = ".replaced"
 
 
 async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S) -> LogId:
@@ -66,6 +65,10 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
             raise ClusterError(f"{name} is not made yet: run `shardkv up`")
         if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
             raise WrongCall(f"{name} runs: end it first" + (f" (`shardkv peer kill {name}`)" if local else ""))
+        refuse_foreign(settings)
+        aside_place(settings.directory)  # raises now, before the group is asked
+        if manifest is not None and local:
+            manifest.write_settings(cluster.folder, settings.gid, cluster.routes)  # the same for a mistake in a file
         async with network(settings.cluster, settings.secret) as rpc:
             settings, at = await _agreed(cluster, rpc, settings, limit_s)
         _make(cluster, manifest, settings, at)
@@ -130,7 +133,7 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
     from shardkv.peer.raft_replica import create_peer
 
     folder, gid = cluster.folder, settings.gid
-    _set_aside(settings.directory)
+    set_aside(settings.directory)
     if manifest is not None and manifest.cluster == settings.cluster:
         incarnations = tuple(number for _, number in sorted(settings.incarnations.items()))
         manifest = manifest.with_group(gid, replace(manifest.groups[gid], incarnations=incarnations))
@@ -141,11 +144,3 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
         write_peer_settings(folder, settings, folder)
     (create_peer if gid else create_controller)(settings, recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")
-
-
-def _set_aside(directory: Path) -> None:
-    if directory.exists():
-        aside = directory.with_name(directory.name + ASIDE)
-        shutil.rmtree(aside, ignore_errors=True)
-        directory.rename(aside)
-        sync_directory(directory.parent)

@@ -40,7 +40,7 @@ from shardkv.tools.cluster.toml_file import (
     write_durably,
 )
 from shardkv.tools.failure import warn
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text, read_toml, user_path
 
 FORMAT = 1
 """Of `cluster.toml`, and of a peer's file without a level."""
@@ -117,6 +117,16 @@ def read_settings(path: Path) -> PeerSettings:
     found.end()
     _check(settings, found)
     return settings
+
+
+def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
+    """Raise `SettingsError` if the manifest of the same cluster is beside a peer's file, and has another number of shards."""
+    try:
+        found = read_toml(path.with_name(MANIFEST_FILE))
+    except (OSError, ValueError):
+        return  # a peer does not need it
+    if found.get("cluster") == settings.cluster.hex() and found.get("shards", settings.shards) != settings.shards:
+        raise SettingsError(f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {found['shards']!r:.20}")
 
 
 def _limits(found: TomlTable) -> dict[str, int]:

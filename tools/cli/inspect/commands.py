@@ -19,6 +19,7 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import Commands, put_out
+from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.failure import USAGE, fail, warn
 from shardkv.tools.inspect.scope import scope_of
 from shardkv.tools.inspect.words import Row
@@ -182,7 +183,6 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
     if not sys.stderr.isatty():
         yield lambda done, total: None
         return
-    from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
     columns = (
@@ -191,7 +191,7 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
         TextColumn("{task.percentage:>3.0f}%"),
         TimeRemainingColumn(),
     )
-    with Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False) as progress:
+    with Progress(*columns, console=rich_console(sys.stderr), transient=True, redirect_stdout=False) as progress:
         task = progress.add_task(what, total=None)
         yield lambda done, total: progress.update(task, completed=done, total=total)
 

@@ -16,7 +16,7 @@ from shardkv.tools.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.findings import Verdict
 from shardkv.tools.inspect.scope import scope_of
 from shardkv.tools.inspect.verdict import judge, verify_places
-from shardkv.tools.inspect.verdict_text import lines
+from shardkv.tools.inspect.verdict_text import lines, title
 from shardkv.tools.inspect.words import safe
 
 
@@ -47,6 +47,8 @@ def verdict(directories: list[Path], html_file: Path | None, as_json: bool) -> N
         found = judge(directories, progress)
     if as_json:
         put_out({**asdict(found), "suspects": found.suspects})
+    elif all(peer.gid is None for peer in found.peers) and [one.severity for one in found.findings] == ["unchecked"]:
+        click.echo(safe(f"Nothing could be checked: {title(found.findings[0], found)}"))
     else:
         for line in lines(found):
             click.echo(_fitted(safe(line)))

@@ -1,0 +1,23 @@
+"""A peer with a wrong `shards` in its settings would put keys into other shards than its group does. So it ends."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from shardkv.client.controller_caller import ControllerCaller
+from shardkv.client.router import QUERY, QUERY_FIELDS, routing_of
+from shardkv.errors import Refused
+from shardkv.protocol import Code
+from shardkv.raftlog.codec import CodecError
+from shardkv.replies import code_in, decode_reply
+from shardkv.store.engine import FormatMismatch
+
+
+async def compare_shards(controllers: ControllerCaller, shards: int) -> None:
+    """Raise `FormatMismatch` if the controllers have another number. A new peer has none on its disk to compare with."""
+    with suppress(Refused, CodecError):
+        body = await controllers.call(QUERY, [None], deadline_s=None)
+        if code_in(body) is Code.OK:
+            theirs = len(routing_of(decode_reply(body, QUERY_FIELDS)).current.shards)
+            if theirs != shards:
+                raise FormatMismatch(f"the controllers have {theirs} shards, but its settings say `shards = {shards}`")

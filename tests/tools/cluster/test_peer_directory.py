@@ -1,0 +1,93 @@
+"""Only a peer's own data is moved or removed, and a peer does not run with other shards than its group."""
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.errors import leaves
+from shardkv.peer.host import run_peer
+from shardkv.peer.raft_replica import create_peer
+from shardkv.store.engine import CannotOpen, FormatMismatch
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.peer_directory import refuse_foreign, set_aside
+from shardkv.tools.cluster.processes import free_ports, has_data
+from tests.tools.cli.test_cli import call
+from tests.tools.cli.test_rules import names_in
+
+
+@pytest.fixture
+def settings(tmp_path):
+    return Layout().local_manifest().settings(tmp_path, 1, 0)
+
+
+def test_a_plain_directory_is_renamed(settings, tmp_path):
+    for _ in range(2):
+        create_peer(settings)
+        set_aside(settings.directory)
+        assert names_in(tmp_path) == ["server-1-0.replaced"]
+
+
+@pytest.mark.parametrize("other", [None, "lost+found", "photos"])
+def test_a_link_and_a_directory_with_other_files_stay(settings, tmp_path, other):
+    if other is None:
+        (tmp_path / "disk").mkdir()
+        settings.directory.symlink_to("disk")
+    else:
+        (settings.directory / other).mkdir(parents=True)
+    assert has_data(settings.directory) == (other == "photos")
+    for _ in range(2):
+        create_peer(settings)
+        set_aside(settings.directory)
+        assert set(names_in(settings.directory)) == {"replaced", other} - {None}
+        assert names_in(settings.directory / "replaced") == ["log", "state"]
+
+
+def test_what_only_has_the_name_of_old_data_is_not_removed(settings, tmp_path):
+    create_peer(settings)
+    (tmp_path / "server-1-0.replaced" / "photos").mkdir(parents=True)
+    with pytest.raises(CannotOpen, match="is not the old data"):
+        set_aside(settings.directory)
+
+
+def test_the_data_of_others_is_refused_and_damaged_data_is_not(settings, tmp_path):
+    create_peer(settings)
+    with shardkv.open_sync(tmp_path / "notes") as kv:
+        kv.put("k", b"v")
+    (tmp_path / "link").symlink_to("unmounted")
+    refuse_foreign(settings)
+    for change, told in (
+        ({"peer": 1}, "data of server-1-0"),
+        ({"cluster": b"c" * 16}, "another cluster"),
+        ({"directory": tmp_path / "notes"}, "a store"),
+        ({"directory": tmp_path / "link"}, "is its disk mounted"),
+    ):
+        with pytest.raises(CannotOpen, match=told):
+            refuse_foreign(replace(settings, **change))
+    for file in settings.directory.glob("*/data.mdb"):
+        file.write_bytes(b"x" * 20_000)
+    refuse_foreign(settings)
+
+
+@pytest.mark.process
+async def test_other_shards_than_on_the_disk_or_at_the_controllers_end_a_peer(tmp_path):
+    async def ends(settings, told):
+        with trio.fail_after(30), pytest.raises((FormatMismatch, ExceptionGroup)) as caught:
+            await run_peer(replace(settings, shards=5), on_event=lambda event: None, stop=trio.Event())
+        assert told in str(leaves(caught.value)[0])
+
+    cluster = LocalCluster(tmp_path / "data")
+    try:
+        await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))
+        unknown = await trio.to_thread.run_sync(call, "ctrl", "request", "00" * 16, "--dir", cluster.folder)
+        assert (unknown.exit_code, unknown.stdout) == (1, "unknown\n")
+        await cluster.stop("server-1-0")
+        old, address = cluster.settings("server-1-0"), ("127.0.0.1", free_ports(1)[0])
+        await ends(old, "made with 12 shards")
+        new = replace(old, gid=2, directory=tmp_path / "new", listen=address, peers={0: address})
+        create_peer(new)
+        await ends(new, "the controllers have 12 shards")
+    finally:
+        with trio.CancelScope(shield=True):
+            await cluster.kill_all()

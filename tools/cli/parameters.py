@@ -1,0 +1,102 @@
+"""What holds for the arguments and options of all commands. `common.Commands` applies it to each command that it loads, so
+a new command needs to do nothing.
+
+* A path may begin with `~`, also in a variable. An empty one is refused.
+* A number is never `nan`.
+* `--dir` on the command line beats SHARDKV_CONNECT.
+* A page is never written over an input, or over a file that is no page.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+import click
+from click.core import ParameterSource
+
+from shardkv.places import MANIFEST_FILE, TOKEN_FILE
+from shardkv.tools.failure import USAGE, fail
+from shardkv.user_files import user_path
+
+PAGE_OPTIONS = ("--html", "--picture")
+PAGE_SUFFIXES = (".html", ".htm", ".svg")
+
+_done: WeakSet[click.Command] = WeakSet()
+
+
+def apply_rules(command: click.Command) -> None:
+    """Make the command obey the rules, and those below it that are loaded. May be repeated."""
+    if command in _done:
+        return
+    _done.add(command)
+    for parameter in command.params:
+        if type(parameter.type) is click.Path:
+            parameter.type = _UserPath(parameter.type)
+    if isinstance(command, click.Group):
+        for below in command.commands.values():
+            apply_rules(below)
+    elif command.callback is not None:
+        command.callback = _checked(command.callback)
+
+
+class _UserPath(click.Path):
+    def __init__(self, plain: click.Path) -> None:
+        vars(self).update(vars(plain))
+        self.readable = False  # that is no wrong call: the command tells it, with exit code 3
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if value == "":
+            self.fail("it is empty", param, ctx)
+        try:
+            return super().convert(os.fspath(user_path(value)) if str(value).startswith("~") else value, param, ctx)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(callback)
+    def checked(**values: Any) -> Any:
+        context = click.get_current_context()
+        for parameter in context.command.params:
+            value = values.get(parameter.name or "")
+            if isinstance(value, float) and math.isnan(value):
+                raise click.BadParameter("nan is not a number", context, parameter)
+            if parameter.opts[0] in PAGE_OPTIONS and isinstance(value, Path):
+                _check_page(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
+        if _names_a_directory(context):
+            values["connect"] = None
+        return callback(**values)
+
+    return checked
+
+
+def _names_a_directory(context: click.Context) -> bool:
+    """Whether `--dir` was typed, and `--connect` comes from its variable. A directory with only a token names no cluster: it
+    says where the token for that address is."""
+    sources = context.get_parameter_source("folder"), context.get_parameter_source("connect")
+    if sources != (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT):
+        return False
+    folder = Path(context.params["folder"])
+    return not (folder / TOKEN_FILE).exists() or any((folder / name).exists() for name in (MANIFEST_FILE, "state"))
+
+
+def _check_page(option: str, page: Path, others: dict[str, Any]) -> None:
+    """Before the work begins, which may take long."""
+    if not page.parent.is_dir():
+        fail(f"{option} {page} cannot be written: there is no folder {page.parent}", USAGE)
+    if not page.is_file():
+        return
+    for name, given in others.items():
+        for path in given if isinstance(given, tuple) else (given,):
+            if isinstance(path, Path) and path.is_file() and page.samefile(path):
+                fail(f"{option} {page} is the {name} itself: name another file", USAGE)
+    if page.resolve().suffix.lower() not in PAGE_SUFFIXES and page.stat().st_size:
+        with page.open("rb") as file:
+            if not file.read(64).lstrip().startswith(b"<"):
+                fail(f"{option} {page} exists, and is not a page: name another file", USAGE)

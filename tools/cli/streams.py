@@ -1,0 +1,107 @@
+"""The standard streams of every command. Whatever they are connected to, and whatever is printed, no command crashes.
+
+* Control characters in text are shown as escapes, so a key or a file name cannot give orders to the terminal. Bytes,
+  which `shardkv get` prints, stay as they are.
+* A character that the terminal's encoding lacks is shown as an escape.
+* If standard output is full or closed, writing raises `OutputLost`. If standard error is, nothing happens.
+"""
+
+from __future__ import annotations
+
+import codecs
+import errno
+import io
+import os
+import re
+import sys
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, TextIO
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.text import Text
+
+_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_NEW_STATUS_LINE = "\r\x1b[K"
+
+
+class OutputLost(OSError):
+    """Standard output cannot be written. It has no `errno`: for a broken pipe, click and rich would exit with 1."""
+
+    def __init__(self, cause: OSError) -> None:
+        why = "it is closed" if cause.errno == errno.EBADF else cause.strerror
+        super().__init__(f"the output cannot be written: {why}")
+        self.reader_is_gone = isinstance(cause, BrokenPipeError)
+
+
+def escaped(text: str) -> str:
+    """With escapes for all control characters but tab and line break. They are also valid inside a string of JSON."""
+    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+class _Output(io.FileIO):
+    """Raises only once, so that what is left in the buffer does not fail again when the process exits."""
+
+    is_lost = False
+
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data)
+        except OSError as error:
+            was_lost, self.is_lost = self.is_lost, True
+            if was_lost or self.fileno() != 1:
+                return len(data)
+            raise OutputLost(error) from error
+
+
+class _Text(io.TextIOWrapper):
+    unescaped: TextIO
+
+    def write(self, text: str, /) -> int:
+        if not isinstance(text, str):  # click tries bytes, to learn what kind of stream this is
+            return super().write(text)
+        own = _NEW_STATUS_LINE if text.startswith(_NEW_STATUS_LINE) else ""
+        super().write(own + escaped(text[len(own) :]))
+        return len(text)
+
+
+def _guarded(old: Any, number: int) -> _Text:
+    encoding = "utf-8" if old is None or codecs.lookup(old.encoding).name == "ascii" else old.encoding  # as click does
+    by_line = old is None or old.line_buffering or old.write_through
+    buffer = io.BufferedWriter(_Output(number, "w", closefd=False))
+    stream = _Text(buffer, encoding, "backslashreplace", line_buffering=by_line, write_through=True)
+    stream.unescaped = io.TextIOWrapper(buffer, encoding, "backslashreplace", write_through=True)
+    return stream
+
+
+def guard_streams() -> None:
+    """Replace the streams of this process, unless somebody else has done so."""
+    for number in range(3):
+        try:
+            os.fstat(number)
+        except OSError:
+            # It is closed, and the next file would get its number. This one takes it, and fails in the same way.
+            os.set_inheritable(os.open(os.devnull, os.O_RDONLY if number else os.O_WRONLY), True)
+    if sys.stdin is None:
+        sys.stdin = os.fdopen(0, encoding="utf-8", closefd=False)
+    if sys.stdout is sys.__stdout__:
+        sys.stdout = _guarded(sys.stdout, 1)
+    if sys.stderr is sys.__stderr__:
+        sys.stderr = _guarded(sys.stderr, 2)
+
+
+def rich_console(stream: TextIO, width: int | None = None) -> Console:
+    """For tables and progress bars. It may move the cursor, but takes nothing in a text as markup or as an order."""
+    from rich.console import Console
+    from rich.segment import Segment
+
+    class Literal(Console):
+        def render_str(self, text: str, **options: Any) -> Text:
+            return super().render_str(escaped(text), **options)  # before its width is measured
+
+        def render(self, *arguments: Any, **options: Any) -> Iterable[Segment]:
+            for part in super().render(*arguments, **options):
+                yield part if part.control else Segment(escaped(part.text), part.style)
+
+    file = stream.unescaped if isinstance(stream, _Text) else stream
+    return Literal(file=file, width=width, markup=False, emoji=False, highlight=False)
