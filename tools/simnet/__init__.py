@@ -4,12 +4,15 @@
     host     `Host`: its programs, clocks and ports; crash, restart, pause
     network  `Network` and `LinkConditions`: latency, bandwidth, loss, cuts
     faults   random faults
-    tcp, udp, sockets, names   what programs see of it
+    tcp, udp, sockets, socket_options, names   what programs see of it
     files, file_calls    a host's files, and what a crash leaves of them
     virtual_time   the clock of a world
     clocks   clocks of hosts that run too fast or too slow
     tasks    stop and end a host's tasks from outside
-    standins what replaces clocks, chance, threads and processes inside of a world
+    standins what replaces chance, sockets, threads and processes inside of a world
+    time_calls, polling    the same for clocks, and for `select`
+    redirects    how a function of C code is changed in place
+    hangs    where each task waits
     report   what a person needs to understand a failure
 
 It imports Trio, what Trio itself needs, the standard library, and two modules of ours for which the same holds

@@ -19,7 +19,7 @@ KINDS = ((socket.SOCK_STREAM, socket.IPPROTO_TCP), (socket.SOCK_DGRAM, socket.IP
 
 
 def _text(name: str | bytes | None) -> str | None:
-    return name.decode("ascii") if isinstance(name, bytes) else name
+    return name.decode("ascii") if isinstance(name, bytes | bytearray) else name
 
 
 def _unknown(name: str, known: list[str]) -> NoReturn:
@@ -45,7 +45,7 @@ class Names(trio.abc.HostnameResolver):
         """As `socket.getaddrinfo`."""
         number = _port_number(_text(port) if not isinstance(port, int) else port)
         found = []
-        for ip in self._addresses(_text(host), flags):
+        for ip in self._addresses(_text(host), family, flags):
             kind_of_address = socket.AF_INET6 if ":" in ip else socket.AF_INET
             if family == socket.AF_INET6 and kind_of_address is socket.AF_INET and flags & socket.AI_V4MAPPED:
                 ip, kind_of_address = f"::ffff:{ip}", socket.AF_INET6
@@ -59,12 +59,12 @@ class Names(trio.abc.HostnameResolver):
             raise socket.gaierror(socket.EAI_ADDRFAMILY, "Address family for hostname not supported")
         return found
 
-    def _addresses(self, name: str | None, flags: int) -> Iterator[str]:
+    def _addresses(self, name: str | None, family: int, flags: int) -> Iterator[str]:
         here = this_host()
         if not name:
-            has_ipv6 = any(":" in address for address in here.addresses)
+            has_ipv6 = family == socket.AF_INET6 or any(":" in address for address in here.addresses)
             anywhere = ("0.0.0.0", "::") if flags & socket.AI_PASSIVE else ("127.0.0.1", "::1")
-            yield from anywhere if has_ipv6 else anywhere[:1]
+            yield from anywhere[family == socket.AF_INET6 : 1 + has_ipv6]
             return
         try:
             yield str(ipaddress.ip_address(name.partition("%")[0]))
@@ -74,15 +74,19 @@ class Names(trio.abc.HostnameResolver):
                 raise socket.gaierror(socket.EAI_NONAME, "Name or service not known") from None
         name = name.rstrip(".").lower()
         if name == "localhost":
-            yield "127.0.0.1"
+            yield "::1" if family == socket.AF_INET6 else "127.0.0.1"
             return
         host = next((host for host in self.net.hosts.values() if host.name.lower() == name), None)
         yield from host.addresses if host else _unknown(name, list(self.net.hosts))
 
     def name_of(self, address: Any, flags: int = 0) -> tuple[str, str]:
         """As `socket.getnameinfo`."""
-        host = self.net._host_at(address[0], this_host())
-        return (address[0] if flags & socket.NI_NUMERICHOST else host.name), str(address[1])
+        ip = self.find(address[0], 0, flags=socket.AI_NUMERICHOST)[0][4][0]
+        host = self.net._addresses.get(ip)
+        name = "localhost" if ip in ("127.0.0.1", "::1") else None if host is None else host.name
+        if flags & socket.NI_NAMEREQD and (name is None or flags & socket.NI_NUMERICHOST):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return (ip if name is None or flags & socket.NI_NUMERICHOST else name), str(address[1])
 
     async def getaddrinfo(
         self, host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0

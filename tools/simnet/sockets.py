@@ -9,16 +9,20 @@ from __future__ import annotations
 import errno
 import ipaddress
 import itertools
+import operator
 import os
+import select
 import socket
-import struct
+import sys
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 import trio
 
-from shardkv.tools.simnet.current import host_or_none, refuse, this_host
+from shardkv.tools.simnet.current import refuse, this_host
 from shardkv.tools.simnet.host import Claim
+from shardkv.tools.simnet.socket_options import read_option, stored_option
 from shardkv.tools.simnet.tcp import End, Listener, Options
 from shardkv.tools.simnet.udp import UdpPort
 from shardkv.tools.simnet.waiting import Waitable, fail
@@ -30,6 +34,10 @@ RealSocket = socket.socket
 FIRST_FD = 1 << 24
 """File descriptors of simulated sockets are above those that a process can have."""
 KEEP_ALIVE = (socket.SO_KEEPALIVE, socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
+KNOWN_FLAGS = int(
+    socket.MSG_PEEK | socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL | socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTROUTE
+)
+"""The flags for sending and receiving that work on all sockets, or make no difference here."""
 _fds = itertools.count(FIRST_FD)
 
 
@@ -41,14 +49,18 @@ class _Unconnected(Waitable):
         """See `Waitable`: an error is something to read, too."""
         return True
 
+    def events(self) -> int:
+        """See `Waitable`."""
+        return select.POLLOUT | select.POLLHUP
+
+
+def _as_bytes(data: Any) -> bytes | memoryview:
+    return data if type(data) is bytes else memoryview(data).cast("B")
+
 
 class Socket(RealSocket):
     """A simulated `socket.socket`. It never blocks: a call that would have to wait raises `BlockingIOError` if the socket is
     non-blocking, as usual, and `NotSimulated` if it is not."""
-
-    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """A real one, for who has kept this class after the world has ended."""
-        return super().__new__(cls) if host_or_none() else RealSocket(*args, **kwargs)
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         if fileno is not None:
@@ -60,11 +72,17 @@ class Socket(RealSocket):
             socket.SOCK_DGRAM,
         ):
             raise refuse(f"a socket of the kind {self._family!r}, {self._kind!r}", "use TCP or UDP")
+        self._proto = max(proto, 0)
+        if self._proto not in (0, self._real_proto):
+            raise refuse(f"a socket with the protocol {proto}", "use TCP or UDP")
         self.host = this_host()
         self.options = Options()
         self.waits: Waitable = UdpPort(self.host) if self._kind is socket.SOCK_DGRAM else _Unconnected()
         self._claim: Claim | None = None
-        self._timeout: float | None = None
+        self._timeout = socket.getdefaulttimeout() if type == -1 or not type & socket.SOCK_NONBLOCK else 0.0
+        self._connecting = False
+        """`connect` has begun, and no later call of it has told how that ended."""
+        self._inheritable = False
         self._fd = next(_fds)
         self.host._world._sockets[self._fd] = self
 
@@ -83,6 +101,10 @@ class Socket(RealSocket):
     @property
     def proto(self) -> int:
         """See `socket.socket`."""
+        return self._proto
+
+    @property
+    def _real_proto(self) -> int:
         return socket.IPPROTO_TCP if self._kind is socket.SOCK_STREAM else socket.IPPROTO_UDP
 
     @property
@@ -116,22 +138,22 @@ class Socket(RealSocket):
 
     def get_inheritable(self) -> bool:
         """See `socket.socket`."""
-        return False
+        return self._inheritable
 
     def set_inheritable(self, inheritable: bool) -> None:
         """No process inherits anything here."""
+        self._inheritable = bool(inheritable)
+
+    def events(self) -> int:
+        """What `poll` says."""
+        return self.waits.events()
 
     def setsockopt(self, level: int, optname: int, value: Any, optlen: int | None = None) -> None:
         """See `socket.socket`. Options that the simulation does not know have no effect."""
         self._check_open()
-        if (level, optname) == (socket.SOL_SOCKET, socket.SO_LINGER):
-            on, seconds = struct.unpack("ii", value)
-            value = seconds if on else -1
-        elif not isinstance(value, int):
-            value = int.from_bytes(value or b"", "little")
-        if (level, optname) in ((socket.SOL_SOCKET, socket.SO_SNDBUF), (socket.SOL_SOCKET, socket.SO_RCVBUF)):
-            value = max(2 * value, 4608)  # as Linux does
-        self.options[level, optname] = value
+        if level == socket.IPPROTO_TCP and self._kind is socket.SOCK_DGRAM:
+            fail(errno.ENOPROTOOPT)
+        self.options[level, optname] = stored_option(level, optname, value, optlen)
         if isinstance(self.waits, End) and optname in KEEP_ALIVE:
             self.waits.keep_alive()
 
@@ -143,13 +165,19 @@ class Socket(RealSocket):
                 value = int(isinstance(self.waits, Listener))
             case (socket.SOL_SOCKET, socket.SO_TYPE):
                 value = int(self._kind)
+            case (socket.SOL_SOCKET, socket.SO_DOMAIN):
+                value = int(self._family)
+            case (socket.SOL_SOCKET, socket.SO_PROTOCOL):
+                value = self._real_proto
+            case (socket.IPPROTO_TCP, _) if self._kind is socket.SOCK_DGRAM:
+                fail(errno.EOPNOTSUPP)
             case (socket.SOL_SOCKET, socket.SO_ERROR):
                 value = 0
                 if isinstance(self.waits, End | UdpPort):
                     value, self.waits.error = self.waits.error, 0
             case _:
-                value = self.options.get((level, optname), 0)
-        return value.to_bytes(buflen, "little") if buflen else value
+                return read_option(self.options, level, optname, buflen)
+        return value.to_bytes(4, sys.byteorder)[:buflen] if buflen else value
 
     # --- addresses -------------------------------------------------------------------------------------------------------
 
@@ -162,7 +190,15 @@ class Socket(RealSocket):
 
     def inward(self, address: Any) -> tuple[str, int]:
         """An address that the program gave, with names looked up."""
-        host, port = address[0], address[1]
+        if not self.is_address(address) or not isinstance(address[0], str | bytes | bytearray):
+            raise TypeError(f"{self._family.name} address must be a tuple of a host and a port, not {address!r}")
+        host, port = address[0], operator.index(address[1])
+        if not 0 <= port <= 65535:
+            raise OverflowError("port must be 0-65535.")
+        if not isinstance(host, str):
+            host = host.decode("ascii")
+        if host in ("<broadcast>", "255.255.255.255"):
+            raise refuse("a broadcast", "send to each host")
         try:
             ip = ipaddress.ip_address(host.partition("%")[0])
         except ValueError:
@@ -173,12 +209,18 @@ class Socket(RealSocket):
             ip = ip.ipv4_mapped
         elif (ip.version == 6) != (self._family is socket.AF_INET6):
             raise socket.gaierror(socket.EAI_ADDRFAMILY, "Address family for hostname not supported")
+        if ip.is_multicast:
+            raise refuse("multicast", "send to each host")
         return str(ip), port
+
+    def is_address(self, address: Any) -> bool:
+        """Whether it has the form that this socket's family wants."""
+        return isinstance(address, tuple) and 2 <= len(address) <= (2 if self._family is socket.AF_INET else 4)
 
     def getsockname(self) -> Any:
         """See `socket.socket`."""
         self._check_open()
-        if isinstance(self.waits, End):
+        if isinstance(self.waits, End | UdpPort):
             return self._outward(self.waits.local)
         return self._outward(self._claim.address if self._claim else ("0.0.0.0", 0))
 
@@ -186,7 +228,7 @@ class Socket(RealSocket):
         """See `socket.socket`."""
         self._check_open()
         remote = self.waits.remote if isinstance(self.waits, End | UdpPort) else None
-        if remote is None or (isinstance(self.waits, End) and (not self.waits.connected or self.waits.error)):
+        if remote is None or (isinstance(self.waits, End) and (not self.waits.connected or self.waits.over)):
             fail(errno.ENOTCONN)
         return self._outward(remote)
 
@@ -197,9 +239,9 @@ class Socket(RealSocket):
     def bind(self, address: Any) -> None:
         """See `socket.socket`."""
         self._check_open()
-        if self._claim is not None:
-            fail(errno.EINVAL)
         inward = self.inward(address)
+        if self._claim is not None or isinstance(self.waits, End):
+            fail(errno.EINVAL)
         both = inward[0] == "::" and not self.options.get((socket.IPPROTO_IPV6, socket.IPV6_V6ONLY))
         self._claim = self.host._claim(self._protocol, inward, self.options, both=both)
         if isinstance(self.waits, UdpPort):
@@ -218,12 +260,12 @@ class Socket(RealSocket):
         """See `socket.socket`."""
         self._check_open()
         if isinstance(self.waits, Listener):
-            self.waits.backlog = max(1, backlog)
+            self.waits.backlog = max(0, backlog)
             return
         if not isinstance(self.waits, _Unconnected):
             fail(errno.EOPNOTSUPP if self._kind is socket.SOCK_DGRAM else errno.EINVAL)
         claim = self._bind_anywhere()
-        claim.user = self.waits = Listener(backlog, self.options)
+        claim.user = self.waits = Listener(max(0, backlog), self.options)
         try:
             self.host._check("tcp", claim)
         except OSError:
@@ -234,9 +276,9 @@ class Socket(RealSocket):
         """See `socket.socket`."""
         self._check_open()
         if not isinstance(self.waits, Listener):
-            fail(errno.EINVAL)
+            fail(errno.EOPNOTSUPP if self._kind is socket.SOCK_DGRAM else errno.EINVAL)
         end = self._now("accept", self.waits.accept)
-        taken = Socket(self._family, self._kind)
+        taken = Socket(self._family, self._kind, self._proto)
         taken.waits, taken.options = end, end.options
         return taken, taken._outward(end.remote)
 
@@ -246,12 +288,13 @@ class Socket(RealSocket):
         remote = self.inward(address)
         if isinstance(self.waits, UdpPort):
             self._bind_anywhere()
-            self.waits.remote = remote
+            self.waits.connect(remote)
             return
-        if isinstance(self.waits, End):
-            fail(errno.EISCONN if self.waits.connected else errno.EALREADY)
+        if isinstance(self.waits, End) and self._connecting:
+            self._tell_how_connecting_ended(self.waits)
+            return
         if not isinstance(self.waits, _Unconnected):
-            fail(errno.EINVAL)
+            fail(errno.EISCONN)
         if self._timeout != 0.0:
             self._refuse_to_block("connect")
         if remote[0] in ("0.0.0.0", "::"):
@@ -260,7 +303,18 @@ class Socket(RealSocket):
         ip = bound[0] if bound[0] not in ("0.0.0.0", "::") else self.host._address_towards(remote[0])
         self.waits = End(self.host, (ip, bound[1] or self.host._free_tcp_port()), remote, self.options)
         self.waits.dial()
+        self._connecting = True
         raise BlockingIOError(errno.EINPROGRESS, "Operation now in progress")
+
+    def _tell_how_connecting_ended(self, end: End) -> None:
+        """After a failure the socket is as new."""
+        if not end.connected and not end.dead:
+            fail(errno.EALREADY)
+        self._connecting = False
+        if end.over:
+            end.close()
+            self.waits = _Unconnected()
+            fail(end.error or errno.ECONNABORTED)
 
     def connect_ex(self, address: Any) -> int:
         """See `socket.socket`."""
@@ -273,12 +327,27 @@ class Socket(RealSocket):
     def shutdown(self, how: int) -> None:
         """See `socket.socket`."""
         self._check_open()
-        if not isinstance(self.waits, End) or not self.waits.connected or self.waits.dead:
+        if how not in (socket.SHUT_RD, socket.SHUT_WR, socket.SHUT_RDWR):
+            fail(errno.EINVAL)
+        waits, reading, writing = self.waits, how != socket.SHUT_WR, how != socket.SHUT_RD
+        if isinstance(waits, Listener):
+            if reading:
+                assert self._claim is not None
+                waits.close()
+                self._claim.user, self.waits = None, _Unconnected()
+        elif isinstance(waits, UdpPort):
+            waits.read_ended |= reading
+            waits.write_ended |= writing
+            if waits.remote is None:
+                fail(errno.ENOTCONN)
+        elif isinstance(waits, End) and waits.connected and not waits.over:
+            self._connecting = False
+            if writing:
+                waits.shut_down_writing()
+            if reading:
+                waits.shut_down_reading()
+        else:
             fail(errno.ENOTCONN)
-        if how in (socket.SHUT_WR, socket.SHUT_RDWR):
-            self.waits.shut_down_writing()
-        if how in (socket.SHUT_RD, socket.SHUT_RDWR):
-            self.waits.shut_down_reading()
 
     def close(self) -> None:
         """See `socket.socket`."""
@@ -314,107 +383,139 @@ class Socket(RealSocket):
 
     # --- data ------------------------------------------------------------------------------------------------------------
 
-    def _now(self, what: str, act: Callable[[], T]) -> T:
+    def _now(self, what: str, act: Callable[[], T], flags: int = 0) -> T:
+        if flags and flags & ~KNOWN_FLAGS:
+            raise refuse(f"{what}() with the flags {int(flags) & ~KNOWN_FLAGS:#x}", "leave them out")
         try:
             return act()
         except BlockingIOError:
-            if self._timeout != 0.0:
+            if self._timeout != 0.0 and not flags & socket.MSG_DONTWAIT:
                 self._refuse_to_block(what)
             raise
 
     def _refuse_to_block(self, what: str) -> NoReturn:
         raise refuse(f"{what}() on a blocking socket", "it would stop all hosts; use trio.socket or a Trio stream")
 
-    def _end(self) -> End:
+    def _end(self, otherwise: int) -> End:
         self._check_open()
         if not isinstance(self.waits, End):
-            fail(errno.ENOTCONN)
+            fail(otherwise)
         return self.waits
 
     def send(self, data: Any, flags: int = 0) -> int:
         """See `socket.socket`."""
+        data = _as_bytes(data)
         if isinstance(self.waits, UdpPort):
-            if self.waits.remote is None:
-                fail(errno.EDESTADDRREQ)
-            return self.sendto(data, self._outward(self.waits.remote))
-        end = self._end()
-        return self._now("send", lambda: end.send(data))
+            return self._send_datagram(self.waits, data, flags, self.waits.remote)
+        end = self._end(errno.EPIPE)
+        return self._now("send", lambda: end.send(data), flags and flags & ~socket.MSG_MORE)
+
+    def _send_datagram(self, port: UdpPort, data: Any, flags: int, target: tuple[str, int] | None) -> int:
+        self._check_open()
+        self._bind_anywhere()
+        if target is None:
+            fail(errno.EDESTADDRREQ)
+        return self._now("send", lambda: port.send(bytes(data), target), flags)
 
     def sendall(self, data: Any, flags: int = 0) -> None:
         """See `socket.socket`."""
-        if self.send(data) < len(data):
-            self._refuse_to_block("sendall")
+        data = _as_bytes(data)
+        while data := data[self.send(data, flags) :]:
+            pass
 
     def sendto(self, *args: Any) -> int:
         """See `socket.socket`: data, flags (may be left out), address."""
-        self._check_open()
-        data, address = args[0], args[-1]
+        if len(args) not in (2, 3):
+            raise TypeError(f"sendto() takes 2 or 3 arguments ({len(args)} given)")
+        data, flags, target = _as_bytes(args[0]), args[1] if len(args) == 3 else 0, self.inward(args[-1])
         if not isinstance(self.waits, UdpPort):
-            return self.send(data)
-        self._bind_anywhere()
-        return self.waits.send(bytes(data), self.inward(address))
+            return self.send(data, flags)
+        return self._send_datagram(self.waits, data, flags, target)
 
     def sendmsg(self, buffers: Iterable[Any], ancdata: Iterable[Any] = (), flags: int = 0, address: Any = None) -> int:
         """See `socket.socket`."""
         if list(ancdata):
             raise refuse("sendmsg() with ancillary data", "send bytes only")
         data = b"".join(buffers)
-        return self.send(data) if address is None else self.sendto(data, address)
+        return self.send(data, flags) if address is None else self.sendto(data, flags, address)
 
     def recv(self, bufsize: int, flags: int = 0) -> bytes:
         """See `socket.socket`."""
-        if isinstance(self.waits, UdpPort):
-            return self.recvfrom(bufsize, flags)[0]
-        end = self._end()
-        return self._now("recv", lambda: end.recv(bufsize, peek=bool(flags & socket.MSG_PEEK)))
+        return self._receive(bufsize, flags)[0] if bufsize else b""
+
+    def _receive(self, most: int, flags: int) -> tuple[bytes, Any, int]:
+        """The data, who sent it, and how long it was before it was cut off."""
+        if most < 0:
+            raise ValueError("negative buffersize in recv")
+        port, peek = self.waits, bool(flags and flags & socket.MSG_PEEK)
+        if flags and self._timeout == 0.0:
+            flags &= ~socket.MSG_WAITALL  # it does not wait anyway
+        if isinstance(port, UdpPort):
+            self._check_open()
+            data, source = self._now("recv", lambda: port.recv(peek=peek), flags & ~socket.MSG_TRUNC)
+            return data[:most], self._outward(source), len(data)
+        end = self._end(errno.ENOTCONN)
+        data = self._now("recv", lambda: end.recv(most, peek=peek), flags)
+        return data, None, len(data)
 
     def recvfrom(self, bufsize: int, flags: int = 0) -> tuple[bytes, Any]:
         """See `socket.socket`. What does not fit is lost."""
-        self._check_open()
-        port = self.waits
-        if not isinstance(port, UdpPort):
-            return self.recv(bufsize, flags), None
-        data, source = self._now("recvfrom", lambda: port.recv(peek=bool(flags & socket.MSG_PEEK)))
-        return data[:bufsize], self._outward(source)
+        return self._receive(bufsize, flags)[:2]
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
         """See `socket.socket`."""
-        return self.recvfrom_into(buffer, nbytes, flags)[0]
+        return self.recvfrom_into(buffer, nbytes, flags)[0] if nbytes or len(buffer) else 0
 
     def recvfrom_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> tuple[int, Any]:
         """See `socket.socket`."""
         with memoryview(buffer).cast("B") as view:
-            data, source = self.recvfrom(nbytes or len(view), flags)
+            if nbytes > len(view):
+                raise ValueError("buffer too small for requested bytes")
+            data, source, whole = self._receive(nbytes or len(view), flags)
             view[: len(data)] = data
-        return len(data), source
+        return whole if flags & socket.MSG_TRUNC else len(data), source
 
     def recvmsg(self, bufsize: int, ancbufsize: int = 0, flags: int = 0) -> tuple[bytes, list[Any], int, Any]:
         """See `socket.socket`. There is never ancillary data."""
-        data, source = self.recvfrom(bufsize, flags)
-        return data, [], 0, source
+        data, source, whole = self._receive(bufsize, flags)
+        return data, [], int(socket.MSG_TRUNC) if whole > len(data) else 0, source
 
     def recvmsg_into(
         self, buffers: Iterable[Any], ancbufsize: int = 0, flags: int = 0
     ) -> tuple[int, list[Any], int, Any]:
         """See `socket.socket`."""
         views = [memoryview(buffer).cast("B") for buffer in buffers]
-        data, source = self.recvfrom(sum(map(len, views)), flags)
+        data, _, told, source = self.recvmsg(sum(map(len, views)), ancbufsize, flags)
         left = data
         for view in views:
             part, left = left[: len(view)], left[len(view) :]
             view[: len(part)] = part
-        return len(data), [], 0, source
+        return len(data), [], told, source
 
 
 def socket_pair(family: int | None = None, type: int = socket.SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
-    """`socket.socketpair`: two connected TCP sockets of one host."""
+    """`socket.socketpair`: two connected TCP or UDP sockets of one host."""
     one, two = Socket(type=type), Socket(type=type)
+    if one.type is socket.SOCK_DGRAM:
+        for sock in (one, two):
+            sock.bind(("127.0.0.1", 0))
+        one.connect(two.getsockname())
+        two.connect(one.getsockname())
+        return one, two
     host = this_host()
-    ends = [End(host, ("127.0.0.1", host._free_tcp_port()), ("127.0.0.1", 0), Options()) for _ in range(2)]
+    ends = [End(host, ("127.0.0.1", host._free_tcp_port()), ("127.0.0.1", 0), sock.options) for sock in (one, two)]
     for sock, end, other in ((one, ends[0], ends[1]), (two, ends[1], ends[0])):
         end.remote, end.peer, end.connected = other.local, other, True
-        sock.waits, sock.options = end, end.options
+        sock.waits = end
     return one, two
+
+
+def _is_ip(host: str, family: int) -> bool:
+    try:
+        socket.inet_pton(family, host)
+    except OSError:
+        return False
+    return True
 
 
 class TrioSocket(trio.socket.SocketType):
@@ -447,7 +548,7 @@ class TrioSocket(trio.socket.SocketType):
 
     def is_readable(self) -> bool:
         """See `trio.socket.SocketType`."""
-        return self._sock.waits.readable
+        return bool(self._sock.events() & (select.POLLIN | select.POLLHUP | select.POLLERR))
 
     async def wait_writable(self) -> None:
         """See `trio.socket.SocketType`."""
@@ -456,14 +557,15 @@ class TrioSocket(trio.socket.SocketType):
 
     async def _resolved(self, address: Any, *, local: bool) -> Any:
         """The address with its name looked up, which takes time."""
-        try:
-            ipaddress.ip_address(address[0].partition("%")[0])
-        except ValueError:
-            flags = socket.AI_PASSIVE if local else 0
-            name = address[0] or None
-            found = await trio.socket.getaddrinfo(name, address[1], self.family, self.type, 0, flags)
-            return found[0][4]
-        return address
+        if not self._sock.is_address(address):
+            raise ValueError("address should be a (host, port) tuple")
+        host, port = address[:2]
+        if host == "<broadcast>" or (isinstance(host, str) and isinstance(port, int) and _is_ip(host, self.family)):
+            return address
+        flags = socket.AI_PASSIVE if local else 0
+        if self.family is socket.AF_INET6 and not self._sock.options.get((socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)):
+            flags |= socket.AI_V4MAPPED
+        return (await trio.socket.getaddrinfo(host or None, port, self.family, self.type, 0, flags))[0][4]
 
     async def bind(self, address: Any) -> None:
         """See `trio.socket.SocketType`."""
@@ -527,8 +629,9 @@ def _same(name: str) -> Callable[..., Any]:
 def _reading(name: str) -> Callable[..., Any]:
     """A method that waits until there is something to read."""
 
-    async def method(self: TrioSocket, *args: Any) -> Any:
-        return await self._when_ready(self._sock.waits.wait_readable, getattr(self._sock, name), *args)
+    async def method(self: TrioSocket, *args: Any, **kwargs: Any) -> Any:
+        act = partial(getattr(self._sock, name), *args, **kwargs)
+        return await self._when_ready(self._sock.waits.wait_readable, act)
 
     return method
 

@@ -2,14 +2,15 @@
 
 Each stand-in looks who calls: programs on a simulated host get simulated things, everybody else (another thread, or code
 that has kept a name after the world has ended) gets the real ones. While a world is played, the stand-ins replace the real
-functions in all loaded modules, also where a module has imported one by name (`from time import monotonic`).
+functions in all loaded modules, also where a module has imported one by name (`from os import read`). Clocks
+(`time_calls`) and `os.urandom` are changed in place instead, and no class is replaced.
 """
 
 from __future__ import annotations
 
+import _socket
 import _thread
 import contextvars
-import datetime
 import functools
 import os
 import platform
@@ -19,11 +20,10 @@ import subprocess
 import sys
 import tempfile
 import threading
-import time
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from types import ModuleType
+from contextlib import ExitStack, contextmanager
+from types import BuiltinFunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 import sniffio
@@ -31,6 +31,7 @@ import trio
 import trio.testing
 
 from shardkv.tools.simnet.current import host_or_none, refuse
+from shardkv.tools.simnet.redirects import Redirect, copy_of
 from shardkv.tools.simnet.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
 
 if TYPE_CHECKING:
@@ -61,96 +62,38 @@ def stands_for(real: Any) -> Callable[[OnHost], OnHost]:
     return decorate
 
 
-# --- clocks --------------------------------------------------------------------------------------------------------------
-
-_clock: Any
-for _clock in (time.monotonic, time.perf_counter, time.process_time, time.thread_time):
-    stands_for(_clock)(lambda host: host._monotonic_s())
-for _clock in (time.monotonic_ns, time.perf_counter_ns, time.process_time_ns, time.thread_time_ns):
-    stands_for(_clock)(lambda host: int(host._monotonic_s() * 1e9))
-stands_for(time.time)(lambda host: host._wall_s())
-stands_for(time.time_ns)(lambda host: int(host._wall_s() * 1e9))
+REDIRECTS: list[Redirect] = []
 
 
-def _gettime(host: Host, clock: int) -> float:
-    return host._wall_s() if clock == time.CLOCK_REALTIME else host._monotonic_s()
+def answers_for(function: Any, on_host: OnHost) -> None:
+    """A built-in function calls `on_host(host, real, ...)` for programs on a host, whatever name they have for it. `real`
+    does what the function does elsewhere."""
+    if not isinstance(function, BuiltinFunctionType):  # somebody has replaced it before us
+        stands_for(function)(lambda host, *args, **kwargs: on_host(host, function, *args, **kwargs))
+        return
+    real = copy_of(function)
 
-
-stands_for(time.clock_gettime)(_gettime)
-stands_for(time.clock_gettime_ns)(lambda host, clock: int(_gettime(host, clock) * 1e9))
-
-_localtime, _strftime, _asctime = time.localtime, time.strftime, time.asctime
-for _clock in (time.localtime, time.gmtime, time.ctime):
-    stands_for(_clock)(lambda host, s=None, real=_clock: real(host._wall_s() if s is None else s))
-stands_for(time.strftime)(lambda host, form, t=None: _strftime(form, t or _localtime(host._wall_s())))
-stands_for(time.asctime)(lambda host, t=None: _asctime(t or _localtime(host._wall_s())))
-
-
-@stands_for(time.sleep)
-def _sleep(host: Host, seconds: float) -> None:
-    """In a function that Trio runs in a thread, the thread takes longer. Elsewhere it would stop the whole host."""
-    if not host._in_thread:
-        raise refuse(f"time.sleep({seconds:g}) outside of a thread", "use trio.sleep")
-    host._asleep_s += seconds
-
-
-class _Facade(type):
-    """The class of `_DateTime` and `_Date`: they create and recognize objects of the real classes only."""
-
-    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        real = cls.__mro__[1]
-        return real(*args, **kwargs) if cls in (_DateTime, _Date) else super().__call__(*args, **kwargs)
-
-    def __instancecheck__(cls, instance: Any) -> bool:
-        return (
-            isinstance(instance, cls.__mro__[1]) if cls in (_DateTime, _Date) else super().__instancecheck__(instance)
-        )
-
-    def __subclasscheck__(cls, subclass: type) -> bool:
-        return (
-            issubclass(subclass, cls.__mro__[1]) if cls in (_DateTime, _Date) else super().__subclasscheck__(subclass)
-        )
-
-
-class _DateTime(datetime.datetime, metaclass=_Facade):
-    """`datetime.datetime` with the host's wall clock."""
-
-    @classmethod
-    def now(cls, tz: datetime.tzinfo | None = None) -> Any:
-        """See `datetime.datetime`."""
+    def stand_in(*args: Any, **kwargs: Any) -> Any:
+        __tracebackhide__ = True
         host = host_or_none()
-        return real_datetime.now(tz) if host is None else real_datetime.fromtimestamp(host._wall_s(), tz)
+        return real(*args, **kwargs) if host is None else on_host(host, real, *args, **kwargs)
 
-    @classmethod
-    def utcnow(cls) -> Any:
-        """See `datetime.datetime`."""
-        return cls.now(datetime.UTC).replace(tzinfo=None)
-
-    @classmethod
-    def today(cls) -> Any:
-        """See `datetime.datetime`."""
-        return cls.now()
+    REDIRECTS.append(Redirect(function, stand_in))
 
 
-class _Date(datetime.date, metaclass=_Facade):
-    """`datetime.date` with the host's wall clock."""
-
-    @classmethod
-    def today(cls) -> Any:
-        """See `datetime.date`."""
-        return _DateTime.now().date()
+_REPLACED_IN_CLASSES: list[tuple[type, str, Any]] = []
 
 
-real_datetime = datetime.datetime
-REPLACED[id(datetime.datetime)] = (datetime.datetime, _DateTime)
-REPLACED[id(datetime.date)] = (datetime.date, _Date)
+def replaces(cls: type, name: str, stand_in: Any) -> None:
+    """A class of Python code has this attribute while a world is played, and stays the class that it is."""
+    _REPLACED_IN_CLASSES.append((cls, name, stand_in))
 
 
 # --- chance --------------------------------------------------------------------------------------------------------------
 
-stands_for(os.urandom)(lambda host, size: host._rng.randbytes(size))
+answers_for(os.urandom, lambda host, real, size: host._rng.randbytes(size))
 if hasattr(os, "getrandom"):  # not in a Python that was built for old systems
-    stands_for(os.getrandom)(lambda host, size, flags=0: host._rng.randbytes(size))
+    answers_for(os.getrandom, lambda host, real, size, flags=0: host._rng.randbytes(size))
 stands_for(uuid.getnode)(lambda host: host._number | 0x0200_0000_0000)
 
 _real_seed = random.Random.seed
@@ -169,14 +112,34 @@ stands_for(random.seed)(lambda host, a=None, version=2: _seed(random._inst, a, v
 
 # --- the network ---------------------------------------------------------------------------------------------------------
 
-REPLACED[id(socket.socket)] = (socket.socket, Socket)
+
+def _new_socket(cls: Any, *args: Any, **kwargs: Any) -> Any:
+    """`socket.socket()` makes a simulated socket."""
+    return _socket.socket.__new__(Socket if cls is RealSocket and host_or_none() else cls)
+
+
+def _host_by_name(host: Host, name: str) -> tuple[str, list[str], list[str]]:
+    found = host._world._names.find(name, 0, socket.AF_INET, socket.SOCK_STREAM)
+    return name, [], [entry[4][0] for entry in found]
+
+
+def _host_by_address(host: Host, name: str) -> tuple[str, list[str], list[str]]:
+    try:
+        ip = host._world._names.find(name, 0)[0][4][0]
+        return host._world._names.name_of((ip, 0), socket.NI_NAMEREQD)[0], [], [ip]
+    except socket.gaierror as error:
+        raise socket.herror(1, f"Unknown host: {name}") from error
+
+
+replaces(RealSocket, "__new__", staticmethod(_new_socket))
 stands_for(socket.socketpair)(lambda host, *args, **kwargs: socket_pair(*args, **kwargs))
 stands_for(socket.getaddrinfo)(lambda host, *args, **kwargs: host._world._names.find(*args, **kwargs))
 stands_for(socket.getnameinfo)(lambda host, address, flags: host._world._names.name_of(address, flags))
 stands_for(socket.gethostname)(lambda host: host.name)
 stands_for(platform.node)(lambda host: host.name)
-stands_for(socket.gethostbyname)(lambda host, name: host._world._names.find(name, 0, socket.AF_INET)[0][4][0])
-stands_for(socket.gethostbyaddr)(lambda host, ip: (host._world._names.name_of((ip, 0))[0], [], [ip]))
+stands_for(socket.gethostbyname)(lambda host, name: _host_by_name(host, name)[2][0])
+stands_for(socket.gethostbyname_ex)(_host_by_name)
+stands_for(socket.gethostbyaddr)(_host_by_address)
 
 
 @stands_for(trio.socket.from_stdlib_socket)
@@ -208,6 +171,13 @@ def _waiting(real: Callable[..., Any], name: str) -> None:
 
 _waiting(trio.lowlevel.wait_readable, "wait_readable")
 _waiting(trio.lowlevel.wait_writable, "wait_writable")
+_real_notify_closing = trio.lowlevel.notify_closing
+
+
+@stands_for(trio.lowlevel.notify_closing)
+def _notify_closing(host: Host, sock: Any) -> None:
+    found = _socket_of(host, sock)
+    _real_notify_closing(sock) if found is None else found.waits.wake_for_close()
 
 
 def of_descriptor(real: Callable[..., Any], name: str) -> OnHost:
@@ -341,6 +311,19 @@ def _exchange(module: ModuleType, names: list[str], table: dict[int, Any]) -> No
 
 
 @contextmanager
+def _objects_changed() -> Iterator[None]:
+    with ExitStack() as undo:
+        for cls, name, stand_in in _REPLACED_IN_CLASSES:
+            before = vars(cls).get(name)
+            setattr(cls, name, stand_in)
+            undo.callback(delattr, cls, name) if before is None else undo.callback(setattr, cls, name, before)
+        for redirect in REDIRECTS:
+            redirect.begin()
+            undo.callback(redirect.end)
+        yield
+
+
+@contextmanager
 def in_place() -> Iterator[None]:
     """All stand-ins are in place, until the block ends."""
     there = {key: stand_in for key, (_, stand_in) in REPLACED.items()}
@@ -353,7 +336,8 @@ def in_place() -> Iterator[None]:
     for owner, attribute, stand_in in ATTRIBUTES:
         setattr(owner, attribute, stand_in)
     try:
-        yield
+        with _objects_changed():
+            yield
     finally:
         for owner, attribute, real in kept:
             setattr(owner, attribute, real)

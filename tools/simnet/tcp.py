@@ -9,6 +9,7 @@ direction."""
 from __future__ import annotations
 
 import errno
+import select
 import socket
 from collections import deque
 from functools import partial
@@ -61,7 +62,8 @@ class Listener(Waitable):
 
     def __init__(self, backlog: int, options: Options) -> None:
         super().__init__()
-        self.backlog = max(1, backlog)
+        self.backlog = backlog
+        """As in Linux, one more than this may wait."""
         self.options = options
         self.queue: deque[End] = deque()
 
@@ -69,6 +71,11 @@ class Listener(Waitable):
     def readable(self) -> bool:
         """See `Waitable`."""
         return bool(self.queue)
+
+    @property
+    def writable(self) -> bool:
+        """See `Waitable`."""
+        return False
 
     def accept(self) -> End:
         """The next connection."""
@@ -107,6 +114,8 @@ class End(Waitable):
         self.closed = False
         self.write_ended = self.read_ended = False
         """This side has sent its end of the data; it has got the other side's."""
+        self._reads_no_more = False
+        """The program has shut down reading. What arrives can still be read, but reading never waits."""
         self.unread = 0
         self._buffer: deque[bytes] = deque()
         self._in_flight: deque[bytes] = deque()
@@ -140,7 +149,7 @@ class End(Waitable):
             return
         listener = target._listener_at(self.remote) if target.up else None
         lost = not target.up or not net.reaches(self.host, target) or not net.reaches(target, self.host)
-        full = listener is not None and len(listener.queue) >= listener.backlog
+        full = listener is not None and len(listener.queue) > listener.backlog
         if lost or full or net._loses(self.host, target) or net._loses(target, self.host):
             pause = CONNECT_RETRY_S * 2 ** (tries - 1) - took
             again = partial(self.dial, tries + 1) if tries < CONNECT_TRIES else partial(self.fail, errno.ETIMEDOUT)
@@ -172,7 +181,19 @@ class End(Waitable):
     @property
     def readable(self) -> bool:
         """See `Waitable`."""
-        return bool(self._buffer) or self.read_ended or self.dead
+        return bool(self._buffer) or self.read_ended or self.dead or self._reads_no_more
+
+    @property
+    def over(self) -> bool:
+        """Whether the system has no connection any more. There may still be something to read."""
+        return self.dead or (self.write_ended and self.read_ended and not self._in_flight)
+
+    def events(self) -> int:
+        """See `Waitable`."""
+        at_end = self.dead or self.read_ended or self._reads_no_more
+        hung_up = self.dead or (at_end and self.write_ended)
+        found = select.POLLRDHUP * at_end | select.POLLHUP * hung_up | select.POLLERR * bool(self.error)
+        return super().events() | found
 
     @property
     def writable(self) -> bool:
@@ -224,8 +245,9 @@ class End(Waitable):
     def recv(self, most: int, *, peek: bool = False) -> bytes:
         """What has arrived, `most` bytes at the most; nothing at the end."""
         if not self._buffer:
-            self._raise_error()
-            return b"" if self.read_ended or self.dead else would_block()
+            if not self.read_ended:  # the end of the data comes before a later error
+                self._raise_error()
+            return b"" if self.readable else would_block()
         if peek:
             return b"".join(self._buffer)[:most]
         parts: list[bytes] = []
@@ -261,8 +283,8 @@ class End(Waitable):
             self.wake_writer()
 
     def shut_down_reading(self) -> None:
-        """Read nothing more."""
-        self.read_ended = True
+        """Wait for nothing more."""
+        self._reads_no_more = True
         self.wake_reader()
 
     def close(self) -> None:
@@ -359,7 +381,7 @@ class End(Waitable):
         """A packet of the other side has arrived."""
         self._heard_at = self.net._clock.now
         if packet is RESET:
-            self.fail(errno.ECONNRESET)
+            self._was_reset()
         elif packet is FIN:
             self.read_ended = True
             self.wake_reader()
@@ -368,9 +390,18 @@ class End(Waitable):
             self.dead = True
             self.answer_with_reset()
             self._forget_if_over()
+        elif self.write_ended and self._reads_no_more:
+            self.fail(errno.ECONNRESET)
+            self.answer_with_reset()
         else:
             self._buffer.append(packet)
             self.wake_reader()
+
+    def _was_reset(self) -> None:
+        if self.over:
+            self.fail(0)
+        else:
+            self.fail(errno.EPIPE if self.read_ended and not self.write_ended else errno.ECONNRESET)
 
     def answer_with_reset(self) -> None:
         """Tell the other side that nobody here has this connection."""
@@ -379,7 +410,7 @@ class End(Waitable):
         def arrives() -> None:
             if self.net.reaches(self.host, other.host):
                 self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
-                other.fail(errno.ECONNRESET)
+                other._was_reset()
 
         self.net._clock.later(self.net._delay(self.host, other.host), arrives)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import select
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
@@ -13,8 +14,10 @@ if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
     from shardkv.tools.simnet.network import Address
 
-MOST_BYTES = 65507
+MOST_BYTES, MOST_BYTES_IPV6 = 65507, 65527
 """The longest datagram."""
+LOOPBACK_S = 0.00002
+"""How long a datagram takes from a host to itself. It is always the same, so that none overtakes another."""
 UNREAD_BYTES = 208 << 10
 """Datagrams above this are dropped while the program does not read."""
 
@@ -30,30 +33,47 @@ class UdpPort(Waitable):
         self.remote: Address | None = None
         self.error = 0
         self.closed = False
+        self.write_ended = self.read_ended = False
+        """The program has shut that down."""
         self._unread: deque[tuple[bytes, Address]] = deque()
         self._unread_bytes = 0
 
     @property
     def readable(self) -> bool:
         """See `Waitable`."""
-        return bool(self._unread or self.error)
+        return bool(self._unread or self.error or self.read_ended)
+
+    def events(self) -> int:
+        """See `Waitable`."""
+        found = select.POLLIN * bool(self._unread or self.read_ended) | select.POLLRDHUP * self.read_ended
+        found |= select.POLLHUP * (self.read_ended and self.write_ended) | select.POLLERR * bool(self.error)
+        return found | select.POLLOUT
+
+    def connect(self, remote: Address) -> None:
+        """Hear only this side. A port for all addresses of its host now has the one that leads there."""
+        if self.local[0] in ANYWHERE:
+            self.local = self.host._address_towards(remote[0]), self.local[1]
+        self.remote = remote
 
     def send(self, data: bytes, target: Address) -> int:
         """Send one datagram. Nobody says whether it arrives."""
-        self._raise_error()
         if self.closed:
             fail(errno.EBADF)
-        if len(data) > MOST_BYTES:
+        if target[1] == 0:
+            fail(errno.EINVAL)
+        if len(data) > (MOST_BYTES_IPV6 if ":" in target[0] else MOST_BYTES):
             fail(errno.EMSGSIZE)
+        self._raise_error()
+        if self.write_ended:
+            fail(errno.EPIPE)
         net, host = self.net, self.net._host_at(target[0], self.host)
         ip = self.local[0] if self.local[0] not in ANYWHERE else self.host._address_towards(target[0])
         source = (ip, self.local[1])
         copies = 2 if self._twice(host) else 1
         for _ in range(copies):
             if not net._loses(self.host, host) and net.reaches(self.host, host):
-                net._clock.later(
-                    net._delay(self.host, host, len(data)), partial(self._arrive, host, target, source, data)
-                )
+                delay_s = LOOPBACK_S if host is self.host else net._delay(self.host, host, len(data))
+                net._clock.later(delay_s, partial(self._arrive, host, target, source, data))
         return len(data)
 
     def _twice(self, host: Host) -> bool:
@@ -67,11 +87,10 @@ class UdpPort(Waitable):
         port = host._udp_port_at(target)
         names = f"{self.host.name}:{source[1]}", f"{host.name}:{target[1]}"
         net._trace.add("datagram", net._clock.now, *names, b"%d" % len(data))
-        if port is None:
-            if self.remote is not None and net.reaches(host, self.host):  # only a connected socket is told
-                net._clock.later(net._delay(host, self.host), self._refused)
-        elif port.remote is None or port.remote == source:
+        if port is not None and port.remote in (None, source):
             port.take(data, source)
+        elif self.remote == target and net.reaches(host, self.host):  # only a connected socket is told
+            net._clock.later(net._delay(host, self.host), self._refused)
 
     def _refused(self) -> None:
         if not self.closed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import select
 from typing import NoReturn
 
 import trio
@@ -34,6 +35,10 @@ class Waitable:
     def writable(self) -> bool:
         """Whether writing would not have to wait."""
         return True
+
+    def events(self) -> int:
+        """What `poll` says."""
+        return select.POLLIN * self.readable | select.POLLOUT * self.writable
 
     async def wait_readable(self) -> None:
         """As `trio.lowlevel.wait_readable`."""

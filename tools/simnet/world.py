@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.tools.simnet import polling as polling
 from shardkv.tools.simnet import standins
 from shardkv.tools.simnet.current import HOST, playing
 from shardkv.tools.simnet.faults import FAULTS, Fault, Plan, draw, inject
@@ -31,6 +32,7 @@ from shardkv.tools.simnet.network import LinkConditions, Network
 from shardkv.tools.simnet.report import PACKETS, Packet, picture, place, waiting
 from shardkv.tools.simnet.seeds import Trace, sub_rng
 from shardkv.tools.simnet.sockets import Socket
+from shardkv.tools.simnet.time_calls import dates_in_place
 from shardkv.tools.simnet.virtual_time import VirtualClock, run_virtual
 
 T = TypeVar("T")
@@ -229,7 +231,7 @@ class World:
         for host in self.net.hosts.values():
             if host._disk is not None:
                 host._disk.load()  # what the test has put there
-        with self._everything_seeded(), standins.in_place():
+        with dates_in_place(), self._everything_seeded(), standins.in_place():
             try:
                 run_virtual(partial(self._play, partial(main, *args, **kwargs), found), self._clock)
             except BaseExceptionGroup as group:

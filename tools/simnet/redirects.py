@@ -1,0 +1,140 @@
+"""Let a function of C code call one of ours, while it stays the same object.
+
+Replacing a name such as `time.monotonic` misses everybody who has the function already: a default argument, a class
+attribute, a `partial`, a compiled module. And replacing a class such as `datetime` breaks all code that looks at types. So
+the function objects themselves are changed, with `ctypes`, and changed back.
+
+CPython calls a built-in function as `code(self, args, kwargs)`. With `PyObject_Call` as the code and our function as `self`,
+that is an ordinary call: exceptions pass, and no code of ours has to be compiled.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from ctypes import c_char_p, c_int, c_void_p, py_object
+from types import BuiltinFunctionType, ModuleType
+from typing import Any
+
+from shardkv.tools.simnet.current import NotSimulated
+
+TAKES_TUPLE_AND_DICT = 0x1 | 0x2
+"""METH_VARARGS and METH_KEYWORDS."""
+
+
+class _Definition(ctypes.Structure):
+    """CPython's `PyMethodDef`."""
+
+    _fields_ = (("name", c_char_p), ("code", c_void_p), ("flags", c_int), ("doc", c_char_p))
+
+
+class _Function(ctypes.Structure):
+    """CPython's `PyCFunctionObject`, behind the header that all objects have."""
+
+    _fields_ = tuple((name, c_void_p) for name in ("definition", "owner", "module", "weak", "vectorcall"))
+
+
+def _api(name: str, result: Any, *arguments: Any) -> Any:
+    """A function of CPython. Not the attribute of `pythonapi`, whose types all users of `ctypes` share."""
+    return ctypes.PYFUNCTYPE(result, *arguments)((name, ctypes.pythonapi))
+
+
+_new_function = _api("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_p)
+_keep = _api("Py_IncRef", None, py_object)
+_let_go = _api("Py_DecRef", None, py_object)
+_type_modified = _api("PyType_Modified", None, py_object)
+_CALL = ctypes.cast(_api("PyObject_Call", None), c_void_p).value
+
+_definitions: dict[int, _Definition] = {}
+"""Ours, by the address of the real one. They are kept for ever: another thread may be in a call when a world ends."""
+
+
+def _fields(function: Any) -> _Function:
+    """The inside of a built-in function. Nothing is written to an object that does not look as expected."""
+    header = object.__basicsize__
+    if type(function) is BuiltinFunctionType and BuiltinFunctionType.__basicsize__ == header + ctypes.sizeof(_Function):
+        fields = _Function.from_address(id(function) + header)
+        if fields.owner == id(function.__self__):
+            return fields
+    raise NotSimulated(f"this Python does not let a simulated world replace {function!r}: use CPython")
+
+
+def copy_of(function: Any) -> Any:
+    """Another object for a built-in function, which goes on doing the real thing."""
+    fields = _fields(function)
+    return _new_function(fields.definition, fields.owner, fields.module)
+
+
+class Redirect:
+    """Between `begin` and `end`, a call of the built-in `function` is a call of `target`."""
+
+    def __init__(self, function: Any, target: Callable[..., Any]) -> None:
+        self._function = function  # its memory must stay
+        self._fields = fields = _fields(function)
+        self._real = fields.definition, fields.owner, fields.vectorcall
+        # A function whose `self` is a module is printed and pickled by its name, as before.
+        self._owner = type("module", (ModuleType,), {"__call__": staticmethod(target)})(function.__module__ or "")
+        if fields.definition not in _definitions:
+            real = _Definition.from_address(fields.definition)
+            _definitions[fields.definition] = _Definition(real.name, _CALL, TAKES_TUPLE_AND_DICT, real.doc)
+        self._ours = ctypes.addressof(_definitions[fields.definition]), id(self._owner), None
+
+    def begin(self) -> None:
+        """Change the function."""
+        _keep(self._owner)  # the garbage collector counts the function's reference
+        self._write(self._ours)
+
+    def end(self) -> None:
+        """Change it back."""
+        self._write(self._real)
+        _let_go(self._owner)
+
+    def _write(self, values: tuple[Any, Any, Any]) -> None:
+        fields = self._fields
+        fields.definition, fields.owner, fields.vectorcall = values  # no call in between: no other thread gets a turn
+
+
+def set_in_class(cls: type, name: str, value: Any) -> None:
+    """`setattr` for a class of C code."""
+    (space,) = gc.get_referents(vars(cls))
+    space[name] = value
+    _type_modified(cls)
+
+
+class BoundMethods:
+    """Finds the objects that were made by expressions like `datetime.now`, and are kept somewhere.
+
+    Looking at all objects takes longer than a small world. So only the young ones are looked at, unless the garbage
+    collector has made any old since the last time.
+    """
+
+    def __init__(self, base: type, names: tuple[str, ...]) -> None:
+        self._base = base
+        self._names = names
+        self._known: list[weakref.ref[Any]] = []
+        self._collections: list[int] = []
+
+    @contextmanager
+    def found(self) -> Iterator[list[Any]]:
+        """All that there are. The block must not make new ones."""
+        objects = [*gc.get_objects(0), *gc.get_objects(1), *(known() for known in self._known)]
+        if self._collections != _collections():
+            objects = gc.get_objects()
+        methods = {id(each): each for each in objects if type(each) is BuiltinFunctionType and self._is_meant(each)}
+        del objects
+        self._known = [weakref.ref(method) for method in methods.values()]
+        try:
+            yield list(methods.values())
+        finally:
+            self._collections = _collections()
+
+    def _is_meant(self, method: Any) -> bool:
+        owner = method.__self__
+        return issubclass(type(owner), type) and method.__name__ in self._names and issubclass(owner, self._base)
+
+
+def _collections() -> list[int]:
+    return [generation["collections"] for generation in gc.get_stats()[1:]]
