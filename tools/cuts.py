@@ -74,6 +74,16 @@ def across(sides: Iterable[Iterable[str]]) -> set[Link]:
     return {link for one, other in combinations(parts, 2) for link in between(one, other)}
 
 
+def partitioned(sides: Iterable[Iterable[str]], everybody: Iterable[str], others: str) -> set[Link]:
+    """The links that `partition` cuts in both simulated networks. A host that is on no side keeps all of its links if
+    `others` is "connected", and loses all if it is "cut"."""
+    if others not in ("connected", "cut"):
+        raise ValueError(f'others is "connected" or "cut", not {others!r}')
+    parts = [list(side) for side in sides]
+    named = {name for part in parts for name in part}
+    return across([*parts, *([name] for name in everybody if others == "cut" and name not in named)])
+
+
 def _isolate(hosts: Hosts, rng: Random) -> set[Link]:
     return between([hosts.peer], hosts.everybody if rng.random() < 0.4 else hosts.group)
 

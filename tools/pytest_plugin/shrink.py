@@ -79,7 +79,7 @@ def _shrunk(
         return same
 
     drawn = Plan(tuple(world.faults))
-    hosts = [name for name in world.net.hosts if name != world.here.name]
+    hosts = world._made
     plan = smallest(drawn, hosts, play) if play(drawn) else None
     state.plan = None
     if plan is None:

@@ -35,8 +35,10 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.group import SimGroup, SimPeer, needs_of, server_name
+from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.simnet import World
 
 
 @dataclass(slots=True)
@@ -180,6 +182,16 @@ class SimCluster:
 
     # --- parts ---------------------------------------------------------------------------------------------------
 
+    @property
+    def controllers(self) -> tuple[str, ...]:
+        """The addresses of the controllers. In a `World`, give them to `shardkv.connect`."""
+        return self.store._addresses
+
+    @property
+    def token(self) -> str:
+        """The operator's token, for `shardkv.connect` in a `World`. It is empty in a `SimWorld`: use `client` there."""
+        return self._world.net._token
+
     def _raft_groups(self) -> list[SimGroup]:
         """All Raft groups, the controllers first. A `kvsrv` is not one of them."""
         first = [self.store] if isinstance(self.store, SimGroup) else []
@@ -263,7 +275,7 @@ class SimCluster:
         resend: bool = False,
     ) -> Client:
         """A client of the key/value service, on a new host or on this one. Its calls wait for ever unless they have a
-        deadline.
+        deadline. In a `World` it is on the host that calls this.
 
         It asks the controller peers for the configuration, as in production. With `own_controller` it reads the configuration
         from their store itself, as in the labs. That is the default in a cluster without controller peers.
@@ -297,11 +309,18 @@ class SimCluster:
 
 
 async def start_cluster(
-    world: SimWorld, *, ctrl_peers: int = 3, groups: int = 2, replicas: int = 3, shards: int = NSHARDS
+    world: SimWorld | World, *, ctrl_peers: int = 3, groups: int = 2, replicas: int = 3, shards: int = NSHARDS
 ) -> SimCluster:
     """Start a whole cluster as in production: the controllers, and groups that serve the shards. It is ready when this
-    returns."""
-    cluster = SimCluster(world, controllers=ctrl_peers, replicas=replicas, shards=shards, service=True)
+    returns.
+
+    In a `World` each peer is a host of that world, such as "server-1-0". Programs on other hosts reach the cluster with
+    `shardkv.connect(cluster.controllers, token=cluster.token)`. A world has room for one cluster.
+    """
+    inner = sim_world_of(world)
+    if inner is not world and server_name(0, 0) in inner.net.hosts:
+        raise ValueError("this world has a cluster already")
+    cluster = SimCluster(inner, controllers=ctrl_peers, replicas=replicas, shards=shards, service=True)
     for gid in range(1, groups + 1):
         cluster.group(gid)
     for group in cluster._raft_groups():

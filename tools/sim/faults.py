@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
+from typing import Any
 
 import trio
 
@@ -19,6 +20,7 @@ from shardkv.tools.cuts import CUTS, Cut, between, describe
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import UNRELIABLE
+from shardkv.tools.simnet import World
 
 Fault = Callable[[SimGroup, int, Random], AbstractAsyncContextManager[str]]
 """The fault lasts as long as its block. It gives a text that says whom it has hit. A fault may ignore the peer, and hit the
@@ -93,7 +95,7 @@ async def _snapshot(group: SimGroup, peer: int, rng: Random) -> AsyncIterator[st
     for node in nodes:
         node.limits = replace(node.limits, log_bytes=1, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)
     try:
-        with group._world.cut(between([group.names[peer]], group._addresses)):
+        with group._world.cut(between([group.names[peer]], group.names.values())):
             yield group.names[peer]
     finally:
         for node, limits in zip(nodes, before, strict=True):
@@ -125,13 +127,14 @@ FAULTS: dict[str, Fault] = {
     **{name: cut_fault(cut) for name, cut in CUTS.items()},
 }
 """All kinds, by name. `docs/testing-your-own.md` says what each of them does."""
+ALL_KINDS = tuple(FAULTS)
 
 
 async def inject_faults(
-    target: SimGroup | SimCluster,
+    target: SimGroup | SimCluster | World,
     seconds: float,
     *,
-    kinds: Sequence[str] = tuple(FAULTS),
+    kinds: Sequence[str] = ALL_KINDS,
     every_s: float = 0.5,
     lasts_s: float = 1.0,
 ) -> None:
@@ -140,7 +143,15 @@ async def inject_faults(
     The world's seed decides which faults, when, and whom they hit; every second one hits a leader. `every_s` is the mean
     time between two faults, and `lasts_s` the mean length of one. All faults have ended when this returns. If it is
     cancelled, some peers may still be down: `settle` starts them.
+
+    With a `World` as the target this is `World.inject_faults`, with the kinds of that: it hits your hosts and the peers.
     """
+    if isinstance(target, World):
+        chosen: dict[str, Any] = {} if kinds is ALL_KINDS else {"kinds": kinds}
+        await target.inject_faults(seconds, every_s=every_s, lasts_s=lasts_s, **chosen)
+        return
+    if unknown := [kind for kind in kinds if kind not in FAULTS]:
+        raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(FAULTS)}")
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
     await inject(groups, seconds, FAULTS, kinds, every_s, lasts_s)
 

@@ -36,8 +36,10 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.cuts import Hosts
 from shardkv.tools.sim.client import CommandServer, GroupClient
 from shardkv.tools.sim.disk import SimWriter
+from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.simnet import World
 
 T = TypeVar("T")
 
@@ -203,13 +205,14 @@ class SimGroup:
     @property
     def _addresses(self) -> tuple[str, ...]:
         """The addresses of all peers, also of those that are down."""
-        return tuple(self.names.values())
+        return tuple(map(self._world.net._address, self.names.values()))
+
+    def _address_of(self, peer: int) -> str | None:
+        return self._world.net._address(self.names[peer]) if peer in self.names else None
 
     def _hosts(self, peer: int = 0) -> Hosts:
         """The hosts of the network, for a cut around this peer."""
-        everybody = sorted(self._world.net.hosts)
-        clients = [host for host in everybody if not host.startswith("server")]
-        return Hosts(everybody, clients, self._addresses, self.names[peer])
+        return Hosts(*self._world.net._everybody(), tuple(self.names.values()), self.names[peer])
 
     def start(self, *peers: int) -> None:
         """Start these peers from their disks, or without arguments all that are down. A new peer gets new disks."""
@@ -246,6 +249,7 @@ class SimGroup:
     def _start(self, peer: int, *, new: bool = False) -> None:
         world, name = self._world, self.names[peer]
         host = world._host(name)
+        host._crash_peer, host._start_peer = partial(self._host_ends, peer), partial(self._host_starts, peer)
         machine = self._machine()
         log_disk, fresh = world._disk(name, "log", LOG_TABLES)
         if fresh and name in self._made and not new:
@@ -286,13 +290,13 @@ class SimGroup:
         forming = self._forming(host, node, initial)
         server = None
         if isinstance(machine, VersionedMachine):
-            server = GroupServer(node, machine, self.names.get)
+            server = GroupServer(node, machine, self._address_of)
             server.extra = partial(self._for_a_backup, peer, ShardViews(node, machine, server.not_leader))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
             sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
         else:
-            host.serve(self._gid, self._guarded(CommandServer(node, machine, self.names.get).on_requests, fatal))
+            host.serve(self._gid, self._guarded(CommandServer(node, machine, self._address_of).on_requests, fatal))
         host.resume_request = self._guarded(lambda again: again(), fatal)
         alive = SimPeer(host, node, machine, server, log, state, trio.CancelScope(), fatal)
         alive.tasks += [] if forming.disk_ids.formed else [forming.run]
@@ -307,12 +311,21 @@ class SimGroup:
         if alive is not None and alive.nursery is not None and not views.on_request(request, alive.nursery):
             refuse_unknown(request)
 
+    def _host_ends(self, peer: int) -> None:
+        if peer in self.peers:
+            self.crash(peer)
+
+    def _host_starts(self, peer: int) -> None:
+        """A peer that has lost its disks waits for its replacement."""
+        if peer in self.names and (self.names[peer], "log") in self._world._disks:
+            self.start(peer)
+
     def _about_the_peer(self, peer: int, request: Request) -> None:
         alive = self.peers.get(peer)
         if alive is not None and request.method == Method.PEER_INFO:
             request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
         elif alive is not None and alive.nursery is not None:
-            alive.nursery.start_soon(answer_upgrade, alive.level, alive.node, self.names.get, request)
+            alive.nursery.start_soon(answer_upgrade, alive.level, alive.node, self._address_of, request)
 
     def _die(self, peer: int, error: BaseException) -> None:
         if isinstance(error, CorruptRecord):
@@ -467,10 +480,10 @@ class SimGroup:
 
 
 def start_group(
-    world: SimWorld, machine: Callable[[], StateMachine], peers: int = 3, *, gid: int = 1, **options: Any
+    world: SimWorld | World, machine: Callable[[], StateMachine], peers: int = 3, *, gid: int = 1, **options: Any
 ) -> SimGroup:
     """Start a group of peers that run your own state machine. `machine` is called for each start of a peer. `options` are
     further arguments of `SimGroup`."""
-    group = SimGroup(world, gid, peers, machine, **options)
+    group = SimGroup(sim_world_of(world), gid, peers, machine, **options)
     group.start()
     return group

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import trio
 
@@ -35,7 +35,7 @@ from shardkv.raftlog.net.base import (
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
-from shardkv.tools.cuts import CutLinks, across, between
+from shardkv.tools.cuts import CutLinks, between, partitioned
 from shardkv.tools.simnet.virtual_time import VirtualClock
 
 
@@ -93,6 +93,9 @@ class SimHost:
         self.connected: dict[SimTransport, None] = {}
         """The peers that have a connection to it, in order."""
         self._resumed: trio.Event | None = None
+        self._crash_peer: Callable[[], None] = lambda: None
+        self._start_peer: Callable[[], None] = lambda: None
+        """How its group ends the peer on it, and starts it again."""
         self._held: deque[Callable[[], None]] = deque()
 
     def serve(self, gid: int, requests: RequestSink) -> None:
@@ -220,6 +223,8 @@ class SimNetwork:
         self.on_event: Callable[[str, float, str, str, bytes], None] = lambda *event: None
         """Called for each delivery: ("message" | "request" | "reply", time, source, target, its bytes)."""
         self._blocked = CutLinks()
+        self._token = ""
+        """What `shardkv.connect` needs, if it can reach these hosts."""
         self._frames: dict[tuple[str, str], tuple[float, float, bool]] = {}
         # What several peers get, or answer, is encoded and decoded once: nobody can change a message.
         self.encoded = lru_cache(maxsize=64)(encode_message_bytes)
@@ -237,6 +242,15 @@ class SimNetwork:
         host = self.hosts[name] = SimHost(name)
         return host
 
+    def _address(self, name: str) -> str:
+        """What callers write for the peer on this host."""
+        return name
+
+    def _everybody(self) -> tuple[list[str], list[str]]:
+        """The names of all hosts, and of those that are no peers."""
+        names = sorted(self.hosts)
+        return names, [name for name in names if not name.startswith("server")]
+
     def crash(self, name: str) -> None:
         """Cut off a host for good. Calls to it fail. Calls that it made never return, because its tasks are about to
         be cancelled."""
@@ -252,13 +266,16 @@ class SimNetwork:
         """Restore one direction."""
         self._blocked.discard((source, target))
 
-    def partition(self, *sides: Iterable[str]) -> None:
-        """Split the network: hosts reach only hosts in the same group, and hosts in no group reach nobody. Replaces
-        earlier cuts."""
+    def partition(self, *sides: Iterable[str], others: Literal["connected", "cut"] = "cut") -> None:
+        """Cut the links between hosts of different sides. Earlier cuts end.
+
+        A host that is on no side, such as a client's, reaches nobody. With `others="connected"` it still reaches all.
+        """
         side_of = {name: number for number, side in enumerate(sides) for name in side}
         parts = [[name for name in side_of if side_of[name] == number] for number in range(len(sides))]
+        links = partitioned(parts, self.hosts, others)
         self._blocked.clear()
-        self._blocked.cut(across([*parts, *([name] for name in self.hosts if name not in side_of)]))
+        self._blocked.cut(links)
 
     def isolate(self, name: str, others: Iterable[str] | None = None) -> None:
         """Cut a host off from others, or from all. Earlier cuts stay."""

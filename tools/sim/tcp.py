@@ -140,8 +140,8 @@ class TcpCaller:
         await self._host.resumed()
         caller = HOST.set(self._host.machine)
         try:
-            call = self._client.call(f"{address}:{PORT}", method, args, gid=gid, timeout_s=timeout_s, keep=keep)
-            return await call
+            address = address if ":" in address else f"{address}:{PORT}"
+            return await self._client.call(address, method, args, gid=gid, timeout_s=timeout_s, keep=keep)
         except CallFailed:
             if not self._host.alive:
                 await trio.sleep_forever()

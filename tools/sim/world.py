@@ -20,7 +20,7 @@ from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.sim.tcp import TcpNetwork
 from shardkv.tools.sim.watch import Watch
-from shardkv.tools.simnet import World
+from shardkv.tools.simnet import World, hangs
 from shardkv.tools.simnet.seeds import Trace as Trace
 from shardkv.tools.simnet.seeds import sub_rng as sub_rng
 from shardkv.tools.simnet.virtual_time import run_virtual
@@ -29,6 +29,9 @@ T = TypeVar("T")
 
 WALL_MS = 1_800_000_000_000
 """The wall time at virtual time 0, in ms."""
+
+JUST_BEFORE = 1 - 1e-9
+"""At this share of its time limit, the tasks of a test are looked at: at the limit they are cancelled."""
 
 NOTES_SHOWN = 20
 """How many notes the report of a failed test shows."""
@@ -205,10 +208,14 @@ class Simulation:
                 "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
             )
 
+        places: list[str] = []
+
         async def watched(world: SimWorld) -> T:
             __tracebackhide__ = True
             self._world = world
             world._watch = Watch()
+            root = trio.lowlevel.current_task()
+            world.net.later(self.limit_s * JUST_BEFORE, lambda: places.extend(hangs.waiting(root)))
             try:
                 return await body(world)
             finally:
@@ -218,7 +225,7 @@ class Simulation:
         try:
             return simulate(watched, seed=self.seed, net=net, disk=disk, limit_s=self.limit_s)
         except trio.TooSlowError:  # the world's own limit: one from the test would come in a group
-            error = AssertionError(f"the test did not end within {self.limit_s:g} virtual seconds")
+            error = hangs.too_late(self.limit_s, places)
         except BaseExceptionGroup as group:
             errors = leaves(group)
             error = errors[0] if len(errors) == 1 else group

@@ -8,9 +8,9 @@ import os
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
-from shardkv.tools.cuts import CutLinks, Link, across, between, describe
+from shardkv.tools.cuts import CutLinks, Link, between, describe, partitioned
 from shardkv.tools.simnet.seeds import Trace
 from shardkv.tools.simnet.virtual_time import VirtualClock
 
@@ -46,7 +46,7 @@ LOOPBACK = LinkConditions(latency_s=(0.00001, 0.00003), split=0.0)
 
 
 class Network:
-    """All links. Hosts are given by their names.
+    """All links. Hosts are given by their names; a name that is no host raises `ValueError`.
 
     `conditions` hold for every pair of hosts that has none of its own in `links`, where a key is (source, target).
     """
@@ -81,7 +81,7 @@ class Network:
 
     def mend(self, links: Iterable[Link]) -> None:
         """Open these links again."""
-        if closed := self._blocked.mend(links):
+        if closed := self._blocked.mend((self._known(source), self._known(target)) for source, target in links):
             self._note(f"open again: {describe(closed)}")
 
     def block(self, source: str, target: str) -> None:
@@ -98,12 +98,16 @@ class Network:
 
     def rejoin(self, name: str) -> None:
         """Remove all cuts between a host and others."""
-        self.mend(self._blocked.of_host(name))
+        self.mend(self._blocked.of_host(self._known(name)))
 
-    def partition(self, *sides: Iterable[str]) -> None:
-        """Cut the links between hosts of different sides. A host that is on no side still reaches all. Earlier cuts end."""
+    def partition(self, *sides: Iterable[str], others: Literal["connected", "cut"] = "connected") -> None:
+        """Cut the links between hosts of different sides. Earlier cuts end.
+
+        A host that is on no side, such as the test's own, still reaches all. With `others="cut"` it reaches nobody.
+        """
+        links = partitioned(map(self._all_known, sides), self.hosts, others)
         self._blocked.clear()
-        self.cut(across(sides))
+        self.cut(links)
 
     def heal(self) -> None:
         """Remove all cuts."""
@@ -113,6 +117,14 @@ class Network:
         if name not in self.hosts:
             raise ValueError(f"no host is called {name!r}; there are {', '.join(self.hosts)}")
         return name
+
+    def _all_known(self, names: Iterable[str]) -> list[str]:
+        return [self._known(name) for name in ([names] if isinstance(names, str) else names)]
+
+    def _check_links(self) -> None:
+        """`links` may be set before their hosts are made. When the world ends, a name that is still no host is wrong."""
+        for link in self.links:
+            self._all_known(link)
 
     # --- packets -----------------------------------------------------------------------------------------------------
 

@@ -1,14 +1,9 @@
-"""What a person needs to understand a failed run: the last packets as a picture, and what the tasks wait for."""
+"""What a person needs to understand a failed run: the last packets as a picture."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
-
-import trio
-
-from shardkv.tools.simnet.current import HOST
-from shardkv.tools.simnet.tasks import tree
 
 MOST_HOSTS = 5
 """With more hosts a picture has no room for their columns, and becomes a list."""
@@ -52,26 +47,3 @@ def picture(packets: Iterable[Packet], hosts: Iterable[str]) -> Iterator[str]:
             line[low + 1 : high] = text.center(high - low - 1, "-")
             line[high - 1 if end > start else low + 1] = ">" if end > start else "<"
         yield f"{packet.time_s:11.4f} s  {''.join(line)}".rstrip()
-
-
-def waiting(root: trio.lowlevel.Task) -> Iterator[str]:
-    """For each task below this one that waits for something itself: its host, and the line of the program."""
-    for task in tree(root):
-        if not any(frame.f_code.co_name == "_nested_child_finished" for frame, _ in task.iter_await_frames()):
-            yield from place(task)
-
-
-def place(task: trio.lowlevel.Task) -> Iterator[str]:
-    """Where a task is: its host, and the line of the program. Nothing for a task that is no program's."""
-    host = task.context.get(HOST)
-    own = [(frame, line) for frame, line in task.iter_await_frames() if not _is_library(frame.f_globals)]
-    if host is not None and own:
-        frame, line = own[-1]
-        yield f"{host.name}: {frame.f_code.co_qualname} ({frame.f_code.co_filename}:{line})"
-
-
-def _is_library(space: dict[str, object]) -> bool:
-    name = str(space.get("__name__"))
-    return name.startswith(("trio.", "outcome", __name__.rpartition(".")[0])) or "site-packages" in str(
-        space.get("__file__")
-    )

@@ -170,7 +170,7 @@ class Socket(RealSocket):
             case (socket.SOL_SOCKET, socket.SO_PROTOCOL):
                 value = self._real_proto
             case (socket.IPPROTO_TCP, _) if self._kind is socket.SOCK_DGRAM:
-                fail(errno.EOPNOTSUPP)
+                fail(errno.EOPNOTSUPP if self._family is socket.AF_INET else errno.ENOPROTOOPT)
             case (socket.SOL_SOCKET, socket.SO_ERROR):
                 value = 0
                 if isinstance(self.waits, End | UdpPort):

@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.tools.simnet import hangs, standins
 from shardkv.tools.simnet import polling as polling
-from shardkv.tools.simnet import standins
 from shardkv.tools.simnet.current import HOST, playing
 from shardkv.tools.simnet.faults import FAULTS, Fault, Plan, draw, inject
 from shardkv.tools.simnet.file_calls import enter
@@ -29,13 +29,14 @@ from shardkv.tools.simnet.files import close_files
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.names import Names
 from shardkv.tools.simnet.network import LinkConditions, Network
-from shardkv.tools.simnet.report import PACKETS, Packet, picture, place, waiting
+from shardkv.tools.simnet.report import PACKETS, Packet, picture
 from shardkv.tools.simnet.seeds import Trace, sub_rng
 from shardkv.tools.simnet.sockets import Socket
 from shardkv.tools.simnet.time_calls import dates_in_place
 from shardkv.tools.simnet.virtual_time import VirtualClock, run_virtual
 
 T = TypeVar("T")
+H = TypeVar("H", bound=Host)
 
 LIMIT_S = 3600.0
 """How long a world may take unless it is told otherwise, in virtual seconds."""
@@ -129,8 +130,11 @@ class World:
         self._nursery: trio.Nursery | None = None
         self._early: list[Callable[[], None]] = []
         self._errors: list[BaseException] = []
-        self._waiting: list[str] = []
-        self.here = self._new_host("test", ())
+        self._made: list[str] = []
+        """The names of the hosts that `host` has made."""
+        self._guest: object = None
+        """What a simulated shardkv keeps here, if one was started."""
+        self.here = self._new_host("test", (), Host)
 
     def rng(self, *purpose: Any) -> Random:
         """A generator for one purpose. One more draw from it does not change what others give."""
@@ -156,17 +160,18 @@ class World:
     ) -> Host:
         """A new host, which is up at once. Others reach it by its name. `program(*args)` runs on it, now and after each
         restart. Without `addresses` it gets an IPv4 address."""
-        host = self._new_host(name, addresses)
+        host = self._new_host(name, addresses, Host)
+        self._made.append(name)
         if program is not None:
             host.add(program, *args)
         if self._plan is None or name not in self._plan.off:
             host.start()
         return host
 
-    def _new_host(self, name: str, addresses: tuple[str, ...]) -> Host:
+    def _new_host(self, name: str, addresses: tuple[str, ...], kind: type[H]) -> H:
         if name in self.net.hosts:
             raise ValueError(f"there is a host called {name!r} already")
-        host = Host(self, name, addresses or (self.net._next_address(),))
+        host = kind(self, name, addresses or (self.net._next_address(),))
         self.net._add(host)
         if host._number:
             host._add_disk(self._add_folder() / name)
@@ -198,18 +203,24 @@ class World:
 
         The seed decides which faults, when, and which of `hosts` they are about: by default all but the test's own.
         `every_s` is the mean time from the end of a fault to the next one, and `lasts_s` the mean length of one. All faults
-        have ended when this returns.
+        have ended when this returns. The peers of a simulated cluster are hosts, too: by default they get half of the faults.
+        Raises `ValueError` for a name that is no host.
         """
         if unknown := [kind for kind in kinds if kind not in FAULTS]:
             raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(FAULTS)}")
-        chosen = [self.host(host) if isinstance(host, str) else host for host in hosts or self.net.hosts.values()]
-        names = [host.name for host in chosen if host is not self.here]
+        chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
+        names = [name for name in chosen or self.net.hosts if name != self.here.name]
+        if not names:
+            raise ValueError("faults need a host other than the test's own: make one with `world.host`")
+        if not chosen and self._made and (peers := [name for name in names if name not in self._made]):
+            names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
         begin_s = self.now()
         if self._plan is None:
             faults = list(draw(self.rng("faults", begin_s), names, begin_s, seconds, kinds, every_s, lasts_s))
         else:
             due = [fault for fault in self._plan.faults if begin_s <= fault.begin_s < begin_s + seconds]
             faults = [fault for fault in due if fault not in self.faults]
+        self.net._all_known(fault.host for fault in faults)
         self.faults += faults
         await inject(self, faults)
         await trio.sleep_until(begin_s + seconds)
@@ -243,6 +254,7 @@ class World:
                 close_files([file for host in self.net.hosts.values() for file in host._open_files], flush=True)
         if self._errors or error:
             raise self._errors[0] if self._errors else error  # type: ignore[misc]
+        self.net._check_links()
         return found[0]
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
@@ -281,14 +293,18 @@ class World:
         playing.world = None  # the rest of the run is Trio's own business
 
     def _stands_still(self, task: trio.lowlevel.Task) -> None:
-        where = next(place(task), task.name)
+        where = hangs.place(task)
         self._fail(
             AssertionError(f"virtual time stands still: this task never waits for it, as with `trio.sleep`: {where}")
         )
 
     def _too_late(self, root: trio.lowlevel.Task) -> None:
-        self._waiting = list(waiting(root))
-        self._fail(AssertionError(f"the test did not end within {self.limit_s:g} virtual seconds"))
+        self._fail(hangs.too_late(self.limit_s, hangs.waiting(root)))
+        self._clock.later(2 * GRACE_S, partial(self._interrupt, root))
+
+    def _interrupt(self, root: trio.lowlevel.Task) -> None:
+        hangs.interrupt(root, self._errors[0])
+        self._clock.later(GRACE_S, partial(self._interrupt, root))
 
     def _end_hosts(self, clockwork: trio.Nursery) -> None:
         for host in self.net.hosts.values():
@@ -300,8 +316,6 @@ class World:
             return [f"seed {self.seed}: the world was not run"]
         at = f"ended after {self._ended_s:.3f} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
         lines = [f"seed {self.seed}: {at}"]
-        if self._waiting:
-            lines += ["what the tasks were waiting for:", *(f"  {line}" for line in self._waiting)]
         lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
         if self._trace.latest:
             lines += ["the last packets:", *picture(self._trace.latest, self.net.hosts)]
