@@ -89,5 +89,5 @@ def interrupt(root: Task, error: BaseException) -> None:
         raise error
 
     for task in list(tree(root)):
-        if task is not trio.lowlevel.current_task() and task._abort_func is not None and not task.child_nurseries:
+        if task is not trio.lowlevel.current_task() and task._abort_func is not None:
             task._attempt_abort(raise_it)
