@@ -274,6 +274,8 @@ _start: Any
 for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
     _instead = _NO_THREADS if _start is _thread.start_new_thread else _NO_PROCESSES
     REPLACED[id(_start)] = (_start, _refused(_start, f"{_start.__name__}()", _instead))
+_start = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
+REPLACED[id(_start)] = (_start, _refused(_start, "a real thread", "write trio.to_thread.run_sync where it is called"))
 
 ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
     (random.Random, "seed", _seed),

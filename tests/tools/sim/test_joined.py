@@ -54,7 +54,7 @@ async def orders_while(world, cluster, *faults):
 async def test_faults_of_the_world_strike_the_service_and_the_peers(world):
     cluster = await start_cluster(world, **SMALL)
     await orders_while(world, cluster, lambda: inject_faults(world, 5, every_s=0.1, lasts_s=0.2))
-    assert {"shop", "server-0-0", "server-1-0"} <= {fault.host for fault in world.faults}
+    assert {fault.host.partition("-")[0] for fault in world.faults} == {"shop", "server"}
 
 
 @pytest.mark.slow

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import os
-import pickle  # tidy: programs in a world pickle their own objects
 import queue
 import select
 import signal
@@ -92,7 +92,8 @@ def test_classes_and_functions_stay_themselves():
         gc.collect()
         assert all(one is other for one, other in zip(things(), before, strict=True))
         values = [datetime.now(), date.today(), time.time, datetime]
-        assert pickle.loads(pickle.dumps(values)) == values  # noqa: S301  # tidy: its own
+        assert copy.deepcopy(values) == values
+        assert time.time.__reduce__() == "time"
         assert [type(value) for value in values[:2]] == [datetime, date]
         with before[2]() as sock:
             assert isinstance(sock, socket.socket) and "simulated" in repr(sock)
@@ -122,7 +123,7 @@ def test_another_thread_has_the_real_time():
 
 
 LIBRARIES = """
-import datetime, trio
+import datetime, pickle, time, trio
 from shardkv.tools.simnet import World
 
 async def use():
@@ -136,6 +137,7 @@ async def use():
     assert Event.model_validate_json(event.model_dump_json()) == event
     now = datetime.datetime.now(datetime.UTC)
     assert cbor2.loads(cbor2.dumps(now)) == now
+    assert pickle.loads(pickle.dumps([now, now.date(), time.time])) == [now, now.date(), time.time]
     trustme.CA().issue_cert("server")
     return event.at.timestamp()
 
@@ -164,7 +166,7 @@ WAITS = [
 @pytest.mark.parametrize("wait", WAITS)
 def test_a_time_out_in_a_thread_takes_virtual_time(wait):
     world = World()
-    world.run(trio.to_thread.run_sync, wait)
+    world.run(lambda: trio.to_thread.run_sync(wait))
     assert world.now() == pytest.approx(0.01)
 
 
@@ -182,6 +184,7 @@ def send_to(address, flags=0):
     [
         *WAITS,
         wait_for_a_socket,
+        lambda: trio.lowlevel.start_thread_soon(int, print),
         lambda: signal.alarm(100),
         lambda: signal.setitimer(signal.ITIMER_REAL, 100),
         partial(send_to, "<broadcast>"),
