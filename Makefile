@@ -5,8 +5,8 @@ PY := .venv/bin/python
 SHARDKV := .venv/bin/shardkv
 
 # Debian packages that only the tests marked `system` use, and the programs that those look for.
-SYSTEM_PACKAGES := strace chromium etcd-server redis-server wrk fuse3 gcc python3-dev
-SYSTEM_PROGRAMS := strace chromium etcd redis-server wrk fusermount3 gcc
+SYSTEM_PACKAGES := prometheus strace chromium etcd-server redis-server wrk fuse3 gcc python3-dev
+SYSTEM_PROGRAMS := prometheus promtool strace chromium etcd redis-server wrk fusermount3 gcc
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
 export PYTHONDONTWRITEBYTECODE :=

@@ -5,7 +5,6 @@ A new or renamed file survives a power cut only if its directory is synced, too.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sys
 import time
@@ -14,6 +13,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from shardkv.store.engine import CannotOpen
+
+try:
+    import fcntl
+except ImportError:
+    raise ImportError(f"a database of shardkv needs Linux or another Unix, and this system is {sys.platform}") from None
 
 DATA_FILE = "data.mdb"
 LOCK_FILE = "lock.mdb"

@@ -52,12 +52,10 @@ from shardkv.store.engine import (
 )
 from shardkv.store.engine import CannotOpen as CannotOpen
 from shardkv.store.failpoints import durable_step
+from shardkv.store.map_size import SETTING, fitting_size, map_size
 from shardkv.store.records import PROGRESS_RECORDS, open_record, seal
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp, write_stamp
 
-MAP_SIZE_BYTES = 16 << 30
-"""The default size of LMDB's map. It is address space, not disk space. It can be changed only when the database is
-opened."""
 MAX_READERS = 126
 TEMPORARY_SUFFIX = ".new"
 COPY = "shrink.mdb"
@@ -75,7 +73,16 @@ def _opening(path: Path) -> Iterator[None]:
         yield
     except (lmdb.Error, OSError) as error:
         kind = DamagedFile if isinstance(error, _DAMAGE) else CannotOpen
-        raise kind(f"{path} cannot be opened: {error}") from error
+        raise kind(f"{path} cannot be opened: {_words(error)}") from error
+
+
+def _words(error: Exception) -> str:
+    """An error of LMDB, with what helps if it is about the map."""
+    if isinstance(error, lmdb.MapFullError):
+        return f"its map is full ({error}): raise {SETTING}"
+    if isinstance(error, lmdb.MemoryError):
+        return f"its map does not fit into the address space ({error}): raise `ulimit -v`, or lower {SETTING}"
+    return str(error)
 
 
 # --- transactions --------------------------------------------------------------------------------------------------
@@ -251,7 +258,7 @@ class LmdbEngine:
         stamp: Stamp,
         fill: Callable[[WriteTxn], Any],
         *,
-        map_size_bytes: int = MAP_SIZE_BYTES,
+        map_size_bytes: int | None = None,
     ) -> None:
         """Create a database with what `fill` writes. It is durable on return. After a crash or an error it is
         complete or does not exist. `tables` must have "meta", for the stamp.
@@ -266,16 +273,16 @@ class LmdbEngine:
                 raise CannotOpen(f"{path} exists already")
             shutil.rmtree(temporary, ignore_errors=True)
             undo.callback(shutil.rmtree, temporary, ignore_errors=True)
-            _make(temporary, tables, stamp, fill, map_size_bytes)
+            _make(temporary, tables, stamp, fill, map_size_bytes or map_size(0))
             temporary.rename(path)
             sync_directory(path.parent)
 
     @classmethod
     def open(
-        cls, path: Path, tables: Sequence[str], expected: Stamp | None, *, map_size_bytes: int = MAP_SIZE_BYTES
+        cls, path: Path, tables: Sequence[str], expected: Stamp | None, *, map_size_bytes: int | None = None
     ) -> LmdbEngine:
         """Open the database for writing. If `expected` is None, it may be any directory of this format. Raises
-        `CannotOpen`, `FormatMismatch` or `CorruptRecord`; then nothing was changed."""
+        `CannotOpen`, `FormatMismatch` or `CorruptRecord`; then nothing was changed. By default `map_size` chooses the map."""
         if not path.is_dir():
             raise CannotOpen(
                 f"{path} does not exist; a peer never creates its own directory, because it must not vote with an empty one"
@@ -285,7 +292,8 @@ class LmdbEngine:
         if before is not None and before._pid == os.getpid():
             raise CannotOpen(f"{path} is open in this process already")
         with _opening(path), ExitStack() as undo:
-            read_file_sizes(path)  # first, so that no lock file is left in a directory that is not a database
+            sizes = read_file_sizes(path)  # first, so that no lock file is left in a directory that is not a database
+            map_size_bytes = map_size_bytes or map_size(sizes.needed_bytes)
             owner = take_ownership(path)
             undo.callback(end_ownership, owner)
             if before is not None:
@@ -344,7 +352,8 @@ class LmdbEngine:
         except lmdb.MapResizedError:  # the process that writes has a larger map
             if self._reading:
                 raise
-            self._env.set_mapsize(0)
+            # Not the size of that map, which may be too much here.
+            self._env.set_mapsize(fitting_size((self._env.info()["last_pgno"] + 1) * self._page_size_bytes))
             return self._env.begin(buffers=False)
 
     @contextmanager
@@ -384,7 +393,7 @@ class LmdbEngine:
                 view.end()
                 txn.abort()  # has no effect after a commit
         except lmdb.Error as error:
-            raise StoreError(f"{self.path}: {error}") from error
+            raise StoreError(f"{self.path}: {_words(error)}") from error
         finally:
             self._writing.release()
 
@@ -395,7 +404,7 @@ class LmdbEngine:
             # Not `fence()`: the event loop's thread may be reading, and must first hear of the failure.
             self._over = f"is fenced: a commit to it failed: {error}"
             note_failure(self.path, number)
-            raise CommitFailed(f"a commit to {self.path} failed: {error}") from error
+            raise CommitFailed(f"a commit to {self.path} failed: {_words(error)}") from error
         self._lengthen()
 
     def _lengthen(self) -> None:
@@ -571,7 +580,7 @@ def _make(
         sync_file(path / DATA_FILE)
         sync_directory(path)
     except (lmdb.Error, OSError) as error:
-        raise CommitFailed(f"{path} could not be filled: {error}") from error
+        raise CommitFailed(f"{path} could not be filled: {_words(error)}") from error
 
 
 def _open_env(path: Path, tables: int, map_size_bytes: int, *, create: bool) -> Any:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shardkv.store.engine import Engine
+from shardkv.store.map_size import SETTING
 
 MAP_RESERVE_BYTES = 64 << 20
 """The alarm begins if less of the map is free."""
@@ -68,7 +69,8 @@ def shortage(spaces: Sequence[Space]) -> str:
     disk = min(space.disk_free_bytes - space.freed_bytes for space in spaces)
     room = min(space.map_free_bytes for space in spaces)
     if room < disk:
-        return f"short of space, only deletes are accepted: its map has {room >> 20} MiB left; delete keys"
+        left = f"its map has {room >> 20} MiB left"
+        return f"short of space, only deletes are accepted: {left}; delete keys, or raise {SETTING}, and start it again"
     freed = max(space.freed_bytes for space in spaces)
     kept = (
         f" ({freed >> 20} MiB of deleted data become free when there is enough space to shrink the file)"

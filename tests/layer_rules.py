@@ -12,7 +12,7 @@ from tests.tidy_rules import Source, Tree, is_name
 LAYERS = {
     "shardkv": (
         "user_files",
-        "version errors places",
+        "version errors systems places",
         "config compiled",
         "protocol",
         "arguments replies",

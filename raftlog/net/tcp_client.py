@@ -369,7 +369,8 @@ def _let_go() -> None:
         client.let_go()
 
 
-os.register_at_fork(after_in_child=_let_go)
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_let_go)
 
 
 class TcpRpcClient:

@@ -746,6 +746,9 @@ class TcpServer:
         if hello.gid is None and self._about_peer is None:
             return "the caller does not say which group it means"
         places = self._limits.clients_max
+        if hello.gid is None and role >= Role.ADMIN:  # the operator gets in, also if programs use the same token
+            places += (self._limits.connections_max - places) // 4
+            return f"there are {self.clients} clients, at most {places}" if self.clients >= places else ""
         if role < Role.ADMIN:
             places -= places // 16
         if self.clients >= places:

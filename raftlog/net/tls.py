@@ -278,6 +278,8 @@ def _read_authority(ca: Path | None) -> ssl.SSLContext:
     if ca is None:
         context.verify_mode = ssl.CERT_NONE  # the proofs of the token cover the certificate
         return context
+    # Trust begins at `ca`, even if another authority has signed it. Whatever else that one has signed is not accepted.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(cadata=b"".join(_certificates_in(ca)))
     except ssl.SSLError as error:

@@ -96,7 +96,8 @@ def _is_cancellation(error: BaseException) -> bool:
 
 
 loop = Loop()
-os.register_at_fork(after_in_child=loop.forked)
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=loop.forked)
 atexit.register(loop.end)
 
 

@@ -40,9 +40,11 @@ from shardkv.raftlog.storage import (
     state_tables,
 )
 from shardkv.raftlog.types import ZERO, InitialState
+from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import sync_directory
 from shardkv.store.engine import CorruptRecord, DamagedFile, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.map_size import map_size
 from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, shortage, shrinking_helps
 from shardkv.store.stamp import Stamp
 from shardkv.store.writer import CommitStalled, StallDetector
@@ -65,14 +67,19 @@ class PeerDisk:
     initial: InitialState
 
 
-def open_disk(directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str = "") -> PeerDisk:
+def open_disk(
+    directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str = "", map_bytes: int | None = None
+) -> PeerDisk:
     """Open and recover a peer's disk. `stamp` is the one of log/. `damage` says what is wrong with state/, if that is
-    known already. Raises `StoreError`, which says what is wrong and what to do; then nothing is left open."""
+    known already. `map_bytes` is the setting. Raises `StoreError`, which says what is wrong and what to do; then nothing is
+    left open."""
     with ExitStack() as undo:
         try:
-            log = open_shrunk(directory / "log", LOG_TABLES, stamp)
+            log = open_shrunk(directory / "log", LOG_TABLES, stamp, map_bytes=map_bytes)
             undo.callback(log.close)
-            state, initial = _with_state(log, directory, replace(stamp, kind="state"), machine, time_ms, damage)
+            state, initial = _with_state(
+                log, directory, replace(stamp, kind="state"), machine, time_ms, damage, map_bytes
+            )
         except (DamagedFile, CorruptRecord, HardStateLost) as error:
             raise hard_state_lost(error, stamp, directory.parent) from error
         undo.pop_all()
@@ -89,28 +96,34 @@ def hard_state_lost(error: Exception, stamp: Stamp, folder: Path) -> HardStateLo
 
 
 def _with_state(
-    log: LmdbEngine, directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str
+    log: LmdbEngine,
+    directory: Path,
+    stamp: Stamp,
+    machine: StateMachine,
+    time_ms: int,
+    damage: str,
+    map_bytes: int | None,
 ) -> tuple[LmdbEngine, InitialState]:
     path = directory / "state"
     if not damage:
         try:
             if not path.is_dir():
                 raise DamagedFile(f"{path} is missing")
-            return _opened(log, path, stamp, machine, time_ms)
+            return _opened(log, path, stamp, machine, time_ms, map_bytes)
         except (DamagedFile, CorruptRecord, StateLost) as error:
             damage = str(error)
     _check_refill(log, damage)
     _set_aside(path)
-    LmdbEngine.create(path, state_tables(machine.tables), stamp, fill_state)
-    state, initial = _opened(log, path, stamp, machine, time_ms)
+    LmdbEngine.create(path, state_tables(machine.tables), stamp, fill_state, map_size_bytes=map_bytes)
+    state, initial = _opened(log, path, stamp, machine, time_ms, map_bytes)
     return state, replace(initial, repaired=(damage, *initial.repaired))
 
 
 def _opened(
-    log: LmdbEngine, path: Path, stamp: Stamp, machine: StateMachine, time_ms: int
+    log: LmdbEngine, path: Path, stamp: Stamp, machine: StateMachine, time_ms: int, map_bytes: int | None
 ) -> tuple[LmdbEngine, InitialState]:
     with ExitStack() as undo:
-        state = open_shrunk(path, state_tables(machine.tables), stamp)
+        state = open_shrunk(path, state_tables(machine.tables), stamp, map_bytes=map_bytes)
         undo.callback(state.close)
         initial = recover(log, state, time_ms)
         undo.pop_all()
@@ -118,13 +131,20 @@ def _opened(
 
 
 def open_shrunk(
-    path: Path, tables: Sequence[str], stamp: Stamp, disk_free_bytes: Callable[[Path], int] = disk_free
+    path: Path,
+    tables: Sequence[str],
+    stamp: Stamp,
+    disk_free_bytes: Callable[[Path], int] = disk_free,
+    *,
+    map_bytes: int | None = None,
 ) -> LmdbEngine:
     """Open log/ or state/. If its disk is short of space and its file has much unused space, shrink it first."""
     refuse_old_peer(path.parent)
-    engine = LmdbEngine.open(path, tables, stamp)
+    if map_bytes is not None and path.is_dir():
+        map_bytes = map_size(read_file_sizes(path).needed_bytes, map_bytes)
+    engine = LmdbEngine.open(path, tables, stamp, map_size_bytes=map_bytes)
     if _should_shrink(engine, disk_free_bytes(path)) and engine.shrink():
-        engine = LmdbEngine.open(path, tables, stamp)
+        engine = LmdbEngine.open(path, tables, stamp, map_size_bytes=map_bytes)
     return engine
 
 

@@ -22,6 +22,7 @@ from shardkv.peer.admin import Admin, refuse_unknown
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.metrics import MetricsServer
+from shardkv.peer.open_files import REDIS_CONNECTIONS, allow_files
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import Gate, GroupServer
@@ -102,7 +103,10 @@ class _Host:
         self._stop = stop
         self._tasks = tasks
         self._access = _access_of(settings)
-        self._limits = ServerLimits(**settings.limits)
+        redis = 0 if settings.redis is None else REDIS_CONNECTIONS
+        self._limits, self._redis_max, few_files = allow_files(ServerLimits(**settings.limits), redis)
+        if few_files:
+            replica.trouble(few_files)
         self._views = DiskViews(settings.view_command, settings.directory)
         self._tokens: TokenWatch | None = None
         self._free_bytes: int | None = None
@@ -195,6 +199,7 @@ class _Host:
             node=(settings.gid, replica.at_once(self._server.on_requests)),
             access=self._access,
             limits=self._limits,
+            connections_max=self._redis_max,
             on_trouble=replica.trouble,
             level=replica.level.committed,
         )

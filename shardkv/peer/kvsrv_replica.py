@@ -26,7 +26,13 @@ from shardkv.store.writer import ThreadWriter
 def create_kvsrv(settings: PeerSettings, machine: VersionedMachine) -> None:
     """Create the directory of a kvsrv. Raises `CannotOpen` if it exists."""
     fill = partial(mark_level, level=settings.level)
-    LmdbEngine.create(settings.directory / "state", kvsrv_tables(machine), settings.stamp("state"), fill)
+    LmdbEngine.create(
+        settings.directory / "state",
+        kvsrv_tables(machine),
+        settings.stamp("state"),
+        fill,
+        map_size_bytes=settings.map_bytes,
+    )
 
 
 class KvsrvReplica(Replica):
@@ -40,7 +46,7 @@ class KvsrvReplica(Replica):
         """Open the disk, and report what is on it. Raises `StoreError`."""
         super().__init__(settings, machine, on_event)
         path = settings.directory / "state"
-        self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"))
+        self._engine = open_shrunk(path, kvsrv_tables(machine), settings.stamp("state"), map_bytes=settings.map_bytes)
         make_ballast(settings.directory)
         self._writer = ThreadWriter(self._engine, self.fatal, name="state")
         self.engines, self.writers = (self._engine,), ((self._writer, settings.config.storage_stall_s),)

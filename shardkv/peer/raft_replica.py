@@ -74,8 +74,10 @@ def create_peer(
             fill_log(txn, settings.membership)
 
     if not state.exists():
-        LmdbEngine.create(state, state_tables(tables), settings.stamp("state"), fill_state)
-    LmdbEngine.create(log, LOG_TABLES, settings.stamp("log"), fill)
+        LmdbEngine.create(
+            state, state_tables(tables), settings.stamp("state"), fill_state, map_size_bytes=settings.map_bytes
+        )
+    LmdbEngine.create(log, LOG_TABLES, settings.stamp("log"), fill, map_size_bytes=settings.map_bytes)
 
 
 def boot_clock() -> float:
@@ -129,7 +131,7 @@ class RaftReplica(Replica):
         super().__init__(settings, machine, on_event)
         self._shrink_from = shrink_from
         self._offered: Callable[[int], int | None] = lambda peer: None
-        disk = open_disk(settings.directory, settings.stamp("log"), machine, wall_ms(), damage)
+        disk = open_disk(settings.directory, settings.stamp("log"), machine, wall_ms(), damage, settings.map_bytes)
         make_ballast(settings.directory)
         self.boot, self._repaired = disk.initial.boot, disk.initial.repaired
         self._log = ThreadWriter(disk.log, self.fatal, name="log", stall_s=settings.config.storage_stall_s)

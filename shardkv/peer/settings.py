@@ -60,6 +60,8 @@ class PeerSettings:
     """Addresses to dial instead of others. The peer still tells others the original addresses."""
     keep_exports: int = 0
     """How many exports the peer keeps."""
+    map_bytes: int | None = None
+    """The size of the map of each database. None: see `shardkv.store.map_size`."""
     level: int = LEVEL
     """The level that a new group begins with, the same on all its peers. Later only the disk counts."""
 

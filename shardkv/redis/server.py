@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import hmac
 import os
-import resource
 import select
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -85,9 +84,6 @@ DEADLINE_S = 4.0
 """How long a command may take. Clients give up after about five seconds, and then send it again."""
 CLIENTS = 8
 """How many of our clients, each with its session, send the commands of one token to other peers."""
-CONNECTIONS_MAX = 10_000
-SPARE_FILES = 1024
-"""How many files the rest of the peer may open."""
 EVENTS = 128
 """How many connections to take from `epoll` at a time."""
 TURN_S = 0.002
@@ -198,10 +194,12 @@ class RedisServer:
         node: tuple[int, RequestSink] | None = None,
         access: Access | None = None,
         limits: ServerLimits | None = None,
+        connections_max: float = inf,
         on_trouble: Callable[[str], None] = lambda text: None,
         level: Callable[[], int] = lambda: LEVEL,
     ) -> None:
         self._limits = limits or ServerLimits()
+        self._most = connections_max
         self._clients_of = clients_of
         self._clients: dict[bytes, Sequence[Client]] = {}
         self._router = clients_of(None)[0]._router
@@ -230,7 +228,6 @@ class RedisServer:
         self, address: Address, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
     ) -> None:
         """Listen until cancelled. Raises `OSError` if it cannot listen."""
-        self._most = _allow_files(CONNECTIONS_MAX)
         listeners = await trio.open_tcp_listeners(address[1], host=address[0])
         task_status.started((address[0], listeners[0].socket.getsockname()[1]))
         with select.epoll() as self.epoll:
@@ -665,14 +662,6 @@ class RedisServer:
         return self._call_large(
             connection, keys, multi.execute_reads, connection.client, queued, keys, [*watched.values()]
         )
-
-
-def _allow_files(wanted: int) -> int:
-    """Let this process open more files, as far as the system allows. Returns how many of them connections may take."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    files = max(soft, min(wanted + SPARE_FILES, hard if hard > 0 else wanted + SPARE_FILES))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
-    return min(wanted, max(files - SPARE_FILES, files // 4))
 
 
 _NOT_QUEUED = (b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"EVAL", b"EVALSHA", b"QUIT", TOO_LONG)

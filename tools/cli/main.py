@@ -6,6 +6,7 @@ import sys
 
 import click
 
+from shardkv.systems import WrongSystem, need_linux
 from shardkv.tools.cli.common import INTERRUPTED
 from shardkv.tools.cli.legacy import WithOldCommands
 from shardkv.tools.cli.streams import OutputLost, guard_streams
@@ -53,6 +54,22 @@ SECTIONS = {
 }
 """What `shardkv --help` lists, see `common.Sections`."""
 
+NEED_LINUX = ("up", "serve", "lock", "inspect", "story", "demo", "chaos", "simulate", "powercut", "bench")
+"""The other commands also run on other kinds of Unix."""
+
+
+class _Commands(WithOldCommands):
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Refuse a command that cannot work here before it is loaded: that may fail already."""
+        if args[0] in NEED_LINUX or sys.platform == "win32":
+            try:
+                need_linux(f"`shardkv {args[0]}`")
+            except WrongSystem as error:
+                raise Failure(str(error), UNREACHABLE) from None
+        return super().resolve_command(ctx, args)
+
 
 def _show_version(context: click.Context, option: click.Parameter, wanted: bool) -> None:
     if wanted:
@@ -63,7 +80,7 @@ def _show_version(context: click.Context, option: click.Parameter, wanted: bool)
 
 
 @click.group(
-    cls=WithOldCommands,
+    cls=_Commands,
     package="shardkv.tools.cli",
     sections=SECTIONS,
     context_settings={"help_option_names": ["-h", "--help"]},

@@ -31,6 +31,7 @@ from typing import Any
 import trio
 
 from shardkv.places import log_file, pid_file
+from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
 from shardkv.tools.cluster.fork_server import child_environment as child_environment
@@ -91,6 +92,7 @@ class PeerProcess:
 
         With `fork`, an ordinary peer is started by the fork server. Its exit code is not known then.
         """
+        need_linux("starting a peer")
         for file in (self.pid_file, self.log_file):
             file.parent.mkdir(parents=True, exist_ok=True)
         while True:
@@ -282,6 +284,7 @@ def open_process(pid: int) -> int:
 
 def _system_call(number: int, *arguments: int) -> int:
     """Call the kernel directly. A Python that was built for old systems, like conda's, has no functions for pidfds."""
+    need_linux("watching a process")  # elsewhere the number means another call
     result: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, *arguments)))
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

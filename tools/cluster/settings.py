@@ -110,6 +110,7 @@ def read_settings(path: Path) -> PeerSettings:
         lease_reads=found.boolean("lease_reads", False),
         routes=found.routes("routes"),
         keep_exports=found.integer("keep_exports", 0, MAX_EXPORTS, 0),
+        map_bytes=_map_bytes(found) if "map_bytes" in found else None,
         level=found.version("level", LEVEL, FIRST_LEVEL),
         secret=replace(found.token("secret"), ca=found.file("ca")),
         admin=found.hex("admin", TOKEN_BYTES),
@@ -127,6 +128,12 @@ def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
         return  # a peer does not need it
     if found.get("cluster") == settings.cluster.hex() and found.get("shards", settings.shards) != settings.shards:
         raise SettingsError(f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {found['shards']!r:.20}")
+
+
+def _map_bytes(found: TomlTable) -> int:
+    from shardkv.store.map_size import LEAST_BYTES, MOST_BYTES
+
+    return found.integer("map_bytes", LEAST_BYTES, MOST_BYTES)
 
 
 def _limits(found: TomlTable) -> dict[str, int]:
@@ -184,6 +191,7 @@ def _values(settings: PeerSettings, base: Path) -> dict[str, Any]:
         **{name: _under(file, base) for name, file in tls.items() if file is not None},
         **({"lease_reads": True} if settings.lease_reads else {}),
         **({"keep_exports": settings.keep_exports} if settings.keep_exports else {}),
+        **({} if settings.map_bytes is None else {"map_bytes": settings.map_bytes}),
         **({} if settings.metrics is None else {"metrics": address_text(settings.metrics)}),
         **({} if settings.redis is None else {"redis": address_text(settings.redis)}),
         **({"limits": dict(settings.limits)} if settings.limits else {}),

@@ -9,6 +9,7 @@ A *place* is the directory of a peer, or the address (HOST:PORT) of a running on
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
@@ -16,13 +17,13 @@ import shutil
 import signal
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
-from fcntl import F_SETPIPE_SZ, fcntl
 from itertools import count
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any, TextIO, TypeVar
 
 from shardkv.store.directory import owner_mark
+from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.stopped import Started
@@ -60,6 +61,7 @@ def is_address(place: str | Path) -> bool:
 def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, None]:
     """The answer to a verb of `shardkv.tools.inspect.verbs`, object by object. Raises `Unreadable`, also after some
     objects."""
+    need_linux("reading a peer's disk")
     words = [verb, json.dumps(options), *map(str, places)]
     module = "remote" if is_address(words[-1]) else "verbs"
     folder = mkdtemp(prefix="shardkv-inspect-")  # for its temporary files: it may die and leave them
@@ -109,7 +111,7 @@ def _pipe() -> tuple[TextIO, int]:
     """A pipe: where to read text, and where to write it."""
     source, target = os.pipe()
     with suppress(PermissionError):  # the pipes of a user have a limit together; a small one is only slower
-        fcntl(source, F_SETPIPE_SZ, PIPE_BYTES)
+        fcntl.fcntl(source, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     return os.fdopen(source, encoding="utf-8"), target
 
 

@@ -451,6 +451,30 @@ async def test_programs_cannot_take_the_last_places_from_the_operator() -> None:
         await requests.wait_count(16)
 
 
+async def test_the_operator_can_ask_a_full_port_about_the_peer() -> None:
+    """Also if programs have used the operator's token."""
+    limits = ServerLimits(clients_max=1, clients_of_token_max=1, connections_max=5)
+    access = Access({OPERATOR.verifier: Role.ADMIN, MODEST.verifier: Role.WRITE})
+    requests = Requests()
+    server = TcpServer(CLUSTER, GID, 0, requests, about_peer=requests, access=access, limits=limits)
+    async with trio.open_nursery() as nursery, AsyncExitStack() as streams:
+        address = await nursery.start(server.serve, ("127.0.0.1", 0))
+
+        async def connect(gid: int | None, token: Token) -> None:
+            stream, _ = await tcp_link.dial(address, Hello(Kind.CLIENT, CLUSTER, gid), token)
+            await (await streams.enter_async_context(stream)).send_all(calls(5))
+            await requests.wait_count(len(requests.taken) + 1)
+
+        await connect(GID, OPERATOR)
+        for refused in ((GID, OPERATOR), (None, MODEST)):
+            with pytest.raises(tcp_link.HandshakeRefused, match="at most 1"):
+                await connect(*refused)
+        await connect(None, OPERATOR)
+        with pytest.raises(tcp_link.HandshakeRefused, match="at most 2"):
+            await connect(None, OPERATOR)
+        nursery.cancel_scope.cancel()
+
+
 async def test_an_idle_client_is_disconnected_unless_it_waits(mock_clock: trio.testing.MockClock) -> None:
     async with port(ServerLimits(idle_s=1)) as (world, requests, _):
         (idle, _), (waiting, _) = await call(world, CLIENT), await call(world, CLIENT)

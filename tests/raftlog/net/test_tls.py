@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
-from cryptography.hazmat.primitives import serialization
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from shardkv.raftlog.net import newcomers, tcp_server, tls
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
@@ -260,6 +262,37 @@ async def test_a_caller_with_an_authority_refuses_other_servers_that_know_its_to
             with pytest.raises(OSError, match="No such file"):
                 await shown(address, tmp_path / "missing")
             nursery.cancel_scope.cancel()
+
+
+def test_an_intermediate_authority_is_trusted_and_the_one_above_it_is_not(tmp_path: Path) -> None:
+    names = ("company", "cluster", "site", "peer", "far-peer", "printer")
+    keys, texts = {name: ec.generate_private_key(ec.SECP256R1()) for name in names}, {}
+    for name, signer in zip(names, ("company", "company", "cluster", "cluster", "site", "company"), strict=True):
+        issuer, subject = (x509.Name.from_rfc4514_string(f"CN={one}") for one in (signer, name))
+        made = x509.CertificateBuilder(
+            issuer, subject, keys[name].public_key(), 7, datetime(1990, 1, 1), datetime(9999, 1, 1)
+        )
+        made = made.add_extension(x509.BasicConstraints(name in names[:3], None), critical=True)
+        texts[name] = made.sign(keys[signer], hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+    def load(ca: str, *chain: str) -> Certificate:
+        form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        (tmp_path / "cert").write_bytes(
+            b"".join([*(texts[name] for name in chain), keys[chain[0]].private_bytes(*form)])
+        )
+        (tmp_path / "ca").write_bytes(texts[ca])
+        return Certificate(tmp_path / "cert", None, tmp_path / "ca")
+
+    for accepted in ("cluster peer", "cluster peer cluster company", "cluster far-peer site", "company peer cluster"):
+        load(*accepted.split())
+    for refused in (
+        "cluster printer",
+        "cluster printer company",
+        "cluster printer cluster company",
+        "cluster far-peer",
+    ):
+        with pytest.raises(ValueError, match="not signed by the authority"):
+            load(*refused.split())
 
 
 def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 
 from shardkv.machine.versioned import ROWS
 from shardkv.raftlog.storage import LOG_TABLES
-from shardkv.store.lmdb_engine import MAP_SIZE_BYTES, LmdbEngine
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.map_size import DEFAULT_BYTES
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.verdict import findings
 from tests.measure.long_log import make_long_log
@@ -36,7 +37,7 @@ def test_info_has_a_verdict_on_all_checksums_and_the_real_map(tmp_path: Path) ->
     whole = runner.invoke(inspect, ["info", str(peer), "--json"])
     told = json.loads(whole.stdout)
     assert (whole.exit_code, told["checksums"], told["records_wrong"]) == (0, "all records pass", [])
-    assert told["log_map_bytes"] == told["state_map_bytes"] == MAP_SIZE_BYTES and told["records"] > 10
+    assert told["log_map_bytes"] == told["state_map_bytes"] == DEFAULT_BYTES and told["records"] > 10
     damage_record(peer, "log", "entries", (8).to_bytes(8, "big"))
     wrong = runner.invoke(inspect, ["info", str(peer), "--json"])
     told = json.loads(wrong.stdout)

@@ -1,0 +1,65 @@
+"""How a peer lives within its limit of open files (`ulimit -n`).
+
+Each connection is an open file. If clients took them all, the peer could reach neither its disk nor its group, and the
+operator could not reach the peer. So it raises its limit as far as it may, and lowers its limits of connections to fit.
+"""
+
+from __future__ import annotations
+
+import resource
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from shardkv.raftlog.net.tcp_server import ServerLimits
+
+OWN_FILES = 64
+"""What a peer needs beside the connections at its ports: databases, pipes, monitors, and the connections that it makes."""
+MORE_FILES = 4096
+"""It asks for so many more. A controller connects to every group."""
+REDIS_CONNECTIONS = 10_000
+"""The most at the Redis port."""
+
+
+class Shares(NamedTuple):
+    """What the ports of a peer may have."""
+
+    limits: ServerLimits
+    redis: int
+    """Connections at the Redis port."""
+    warning: str
+    """For the operator, if the limits were lowered; otherwise ""."""
+
+
+def allow_files(limits: ServerLimits, redis: int) -> Shares:
+    """Raise this process's limit for these connections, as far as the system allows, and share out what it has then."""
+    wanted = limits.connections_max + redis + OWN_FILES + MORE_FILES
+    files, hard = (
+        wanted if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE)
+    )
+    if files < min(wanted, hard):
+        with suppress(OSError, ValueError):  # a sandbox may forbid it
+            resource.setrlimit(
+                resource.RLIMIT_NOFILE, (min(wanted, hard), resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+            )
+            files = min(wanted, hard)
+    return share_files(files, limits, redis)
+
+
+def share_files(files: int, limits: ServerLimits, redis: int) -> Shares:
+    """The Redis port, which wants `redis` connections, gets what the peer's own port leaves, but at least a quarter."""
+    room = max(files - OWN_FILES, files // 2)
+    for_redis = min(redis, max(room - limits.connections_max, room // 4))
+    connections = room - for_redis
+    if connections >= limits.connections_max:
+        return Shares(limits, for_redis, "")
+    for_peers = min(limits.connections_max - limits.clients_max, max(connections // 4, 16), connections // 2)
+    clients = connections - for_peers
+    of_token = min(limits.clients_of_token_max, clients - clients // 7)
+    needed = limits.connections_max + min(redis, limits.connections_max // 3) + OWN_FILES
+    return Shares(
+        replace(limits, connections_max=connections, clients_max=clients, clients_of_token_max=of_token),
+        for_redis,
+        f"it may open only {files} files, so it takes {clients} clients instead of {limits.clients_max}: "
+        f"raise `ulimit -n` to {needed}",
+    )

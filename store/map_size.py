@@ -1,0 +1,57 @@
+"""The size of a database's map. LMDB maps the whole database into the address space, and it cannot grow beyond that.
+
+A map takes no memory and no disk space, but it counts for `ulimit -v`. Its size is chosen each time a database is opened.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from contextlib import suppress
+from pathlib import Path
+
+from shardkv.store.engine import CannotOpen
+
+VARIABLE = "SHARDKV_MAP_BYTES"
+SETTING = f"`map_bytes` in a peer's settings, or {VARIABLE}"
+"""For messages."""
+DEFAULT_BYTES = 16 << 30
+LEAST_BYTES, MOST_BYTES = 256 << 20, 1 << 45
+"""The range of the setting."""
+ROOM_BYTES = 32 << 20
+"""Every map has this much beyond its file, because deletes need space too. It is less than the reserve in
+`shardkv.store.space`, so a full database does not get more writes by being opened again."""
+
+
+def map_size(file_bytes: int, wanted_bytes: int | None = None) -> int:
+    """The map for a database of this size: as wanted, or as the variable says, or else `fitting_size`. Raises `CannotOpen`
+    if the variable is wrong."""
+    if wanted_bytes is None and (text := os.environ.get(VARIABLE, "").strip()):
+        wanted_bytes = int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else 0
+        if not LEAST_BYTES <= wanted_bytes <= MOST_BYTES:
+            raise CannotOpen(
+                f"{VARIABLE} must be a number of bytes from {LEAST_BYTES} to {MOST_BYTES}, not {text!r:.40}"
+            )
+    return fitting_size(file_bytes) if wanted_bytes is None else _whole(max(wanted_bytes, file_bytes + ROOM_BYTES))
+
+
+def fitting_size(file_bytes: int) -> int:
+    """`DEFAULT_BYTES`, or twice the file if that is more. If the address space is limited, the database may grow by a third
+    of what is left: a peer has two databases, and needs memory too."""
+    room = max(DEFAULT_BYTES - file_bytes, file_bytes)
+    limit, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if limit != resource.RLIM_INFINITY:
+        room = min(room, (limit - _used_bytes() - file_bytes) // 3)
+    return _whole(file_bytes + max(room, ROOM_BYTES))
+
+
+def _whole(size_bytes: int) -> int:
+    """Rounded up to a multiple of every size of a page."""
+    return -(-size_bytes >> 16) << 16
+
+
+def _used_bytes() -> int:
+    """Of this process's address space. 0 on a system that does not tell."""
+    with suppress(OSError):
+        return int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize()
+    return 0
