@@ -70,8 +70,10 @@ from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.checker.history import BadHistory, Op, read_history, to_line
-from shardkv.tools.checker.jepsen import read_jepsen
+from shardkv.tools.backup import frames
+from shardkv.tools.checker.history import BadHistory, Op, to_line
+from shardkv.tools.checker.history_file import read_any
+from shardkv.tools.checker.linearizability import VersionedModel
 from shardkv.tools.checker.models import RegisterModel
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
@@ -256,14 +258,14 @@ def _history(data: bytes) -> None:
     """One of ours, or one of Jepsen."""
     text = data.decode("utf-8", "replace")
     if text.startswith("{:"):
-        read_jepsen(text, RegisterModel(), by_key=True)
+        read_any(text, RegisterModel(), by_key=True)
     else:
-        list(read_history(text.splitlines()))
+        read_any(text, VersionedModel())
 
 
 def _export(data: bytes) -> None:
     """With checksums that always fit: no fuzzer finds those."""
-    with patch.object(export, "_crc", lambda offset, head, body: b"\0\0\0\0"):
+    with patch.object(frames, "_crc", lambda offset, head, body: b"\0\0\0\0"):
         for _ in export.ExportReader(BytesIO(data), "it").records():
             pass
 
@@ -331,7 +333,7 @@ def _settings_examples() -> list[bytes]:
 
 def _export_example() -> bytes:
     file = BytesIO()
-    with patch.object(export, "_crc", lambda offset, head, body: b"\0\0\0\0"):
+    with patch.object(frames, "_crc", lambda offset, head, body: b"\0\0\0\0"):
         writer = export.ExportWriter(file, [Stamp("state", bytes(16), 1, 0, 5)])
         writer.begin("state", "rows")
         writer.row(b"key", b"value")

@@ -89,10 +89,11 @@ class Events:
         value = frozen(event.get("value"))
         parts = [frozen(event["key"])] if "key" in event else []
         is_pair = isinstance(value, tuple) and len(value) == 2
+        is_answer = event["type"] == "ok" and name in self._model.reads
         if self._by_key and is_pair:
             key, value = value
             parts.append(key)
-        elif self._by_key and (value is not None or event["type"] == "ok") and event["type"] != "info":
+        elif self._by_key and (value is not None or is_answer) and event["type"] != "info":
             raise BadHistory(f"with --by-key each :value is [KEY VALUE], not {text_of(value):.40}")
         elif is_pair and value[1] is None and event["type"] == "invoke" and name in self._model._without_value:
             raise BadHistory(f"a {name} takes no value: if {text_of(value):.40} is [KEY VALUE], add --by-key")
