@@ -3,7 +3,7 @@
 Each stand-in looks who calls: programs on a simulated host get simulated things, everybody else (another thread, or code
 that has kept a name after the world has ended) gets the real ones. While a world is played, the stand-ins replace the real
 functions in all loaded modules, also where a module has imported one by name (`from os import read`). Clocks
-(`time_calls`) and `os.urandom` are changed in place instead, and no class is replaced.
+(`time_calls`), name resolution and `os.urandom` are changed in place instead, and no class is replaced.
 """
 
 from __future__ import annotations
@@ -133,13 +133,13 @@ def _host_by_address(host: Host, name: str) -> tuple[str, list[str], list[str]]:
 
 replaces(RealSocket, "__new__", staticmethod(_new_socket))
 stands_for(socket.socketpair)(lambda host, *args, **kwargs: socket_pair(*args, **kwargs))
-stands_for(socket.getaddrinfo)(lambda host, *args, **kwargs: host._world._names.find(*args, **kwargs))
-stands_for(socket.getnameinfo)(lambda host, address, flags: host._world._names.name_of(address, flags))
-stands_for(socket.gethostname)(lambda host: host.name)
+answers_for(_socket.getaddrinfo, lambda host, real, *args, **kwargs: host._world._names.find(*args, **kwargs))
+answers_for(socket.getnameinfo, lambda host, real, address, flags: host._world._names.name_of(address, flags))
+answers_for(socket.gethostname, lambda host, real: host.name)
+answers_for(socket.gethostbyname, lambda host, real, name: _host_by_name(host, name)[2][0])
+answers_for(socket.gethostbyname_ex, lambda host, real, name: _host_by_name(host, name))
+answers_for(socket.gethostbyaddr, lambda host, real, name: _host_by_address(host, name))
 stands_for(platform.node)(lambda host: host.name)
-stands_for(socket.gethostbyname)(lambda host, name: _host_by_name(host, name)[2][0])
-stands_for(socket.gethostbyname_ex)(_host_by_name)
-stands_for(socket.gethostbyaddr)(_host_by_address)
 
 
 @stands_for(trio.socket.from_stdlib_socket)

@@ -81,6 +81,15 @@ def test_chance_that_was_kept_from_before_comes_from_the_seed():
     assert World(1).run(main) == World(1).run(main) != World(2).run(main)
 
 
+def test_names_are_those_of_the_world_for_a_function_that_was_kept_from_before():
+    async def main(find=socket.getaddrinfo, name=socket.gethostname):
+        return find(None, 80, type=socket.SOCK_STREAM), name(), socket.gethostbyname_ex(name()), socket.getfqdn()
+
+    found, *names = World().run(main)
+    assert [entry[4] for entry in found] == [("127.0.0.1", 80)]
+    assert names == ["test", ("test", [], ["10.0.0.1"]), "test"]
+
+
 def test_classes_and_functions_stay_themselves():
     def things():
         return datetime, date, socket.socket, time.time, os.urandom
@@ -198,6 +207,16 @@ def test_what_would_go_wrong_silently_is_refused(act):
 
     with pytest.raises(NotSimulated):
         World().run(main)
+
+
+def test_a_watchdog_on_the_processor_time_is_allowed():
+    """`shardkv simulate` has one."""
+
+    async def main():
+        signal.setitimer(signal.ITIMER_PROF, 1000)
+        return signal.setitimer(signal.ITIMER_PROF, 0)[0]
+
+    assert World().run(main) > 0
 
 
 def set_link(world):
