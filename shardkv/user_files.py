@@ -146,9 +146,12 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 
 def _lookalike(text: str, message: str) -> str:
-    """A hint, if the line that the parser names has what a word processor makes of quotes and spaces."""
+    """A hint, if the line that the parser names was copied from a page, or has a word processor's quotes and spaces."""
     at = re.search(r"at line (\d+)", message)
-    odd = re.search("[\u00a0\u200b\ufeff\u2018-\u201f]", text.split("\n")[int(at[1]) - 1]) if at else None
+    line = text.split("\n")[int(at[1]) - 1] if at else ""
+    if line.lstrip().startswith("```"):
+        return "; remove the lines with ```, which are Markdown"
+    odd = re.search("[\u00a0\u200b\ufeff\u2018-\u201f]", line)
     if odd is None:
         return ""
     from unicodedata import name

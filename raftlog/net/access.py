@@ -69,7 +69,7 @@ class Token:
     @classmethod
     def parse(cls, text: str) -> Token:
         """The inverse of `text`. Raises `ValueError`, whose message does not contain the text."""
-        word, colon, digits = text.strip().rpartition(":")
+        word, colon, digits = text.lstrip("\ufeff").strip().rpartition(":")  # `$(cat FILE)` keeps a byte order mark
         try:
             secret = bytes.fromhex(digits)
         except ValueError:

@@ -85,6 +85,8 @@ class TomlTable:
         # An unknown key that looks like the missing one is probably a typing error.
         strange = get_close_matches(key, [name for name in self.values if name not in self.asked], 1, 0.7)
         hint = f"; the file has {self.prefix}{strange[0]}: did you mean {self.prefix}{key}?" if strange else ""
+        if not self.values and not self.prefix:
+            hint = "; the file is empty"
         raise self.wrong(key, f"missing{hint}")
 
     def text(self, key: str, default: str | None = None) -> str:
@@ -99,7 +101,8 @@ class TomlTable:
         value = self._value(key, default)
         if type(value) is not int or not least <= value <= most:
             allowed = f"an integer of {least}..{most}" if least < most else str(least)
-            raise self.wrong(key, f"must be {allowed}, not {_shown(value)}")
+            quotes = ": write it without quotes" if type(value) is str and value.strip().isdecimal() else ""
+            raise self.wrong(key, f"must be {allowed}, not {_shown(value)}{quotes}")
         return value
 
     def version(self, key: str, newest: int, default: int | None = None) -> int:

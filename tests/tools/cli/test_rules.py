@@ -75,6 +75,8 @@ def test_connect_takes_addresses_and_files_as_people_write_them(tmp_path, monkey
         _located("127.0.0.1:1,127.0.0.1:x", {})
     with pytest.raises(TypeError, match="no option 'timeout'"):
         shardkv.connect_sync(NOBODY, timeout=3)
+    monkeypatch.setenv("SHARDKV_TOKEN", f"\ufeff{'0' * 64}\r")
+    assert _located(NOBODY, {})[1]["token"] == "0" * 64
     monkeypatch.delenv("SHARDKV_TOKEN")
     call("init", "--out", tmp_path, *INIT)
     before = _located(tmp_path, {}), need_manifest(tmp_path), read_settings(tmp_path / "server-1-0.toml")

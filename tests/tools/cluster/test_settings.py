@@ -152,6 +152,8 @@ MISTAKES = {
     "no number": ("[peers.0]", '[limits]\nidle_s = "9m"\n\n[peers.0]', ("limits.idle_s: must be an integer",)),
     "appended": ("incarnation = 12", 'incarnation = 12\nmetrics = "a:1"', ("move it above the first [table]",)),
     "limits at odds": ("[peers.0]", "[limits]\nclients_max = 5000\n\n[peers.0]", ("limits: clients_max must be",)),
+    "number in quotes": ("gid = 1", 'gid = "1"', ("without quotes",)),
+    "copied from a page": ("format = ", "```toml\nformat = ", ("Markdown",)),
     "not TOML": ("gid = 1", "gid 1", ("not TOML:",)),
     "peers in a row": ("[peers.0]", "[peers.zero]", ("peers.zero: must be a number",)),
 }
