@@ -38,6 +38,7 @@ NAME_WITHIN_BYTES = 1 << 10
 READ_BYTES = 64 << 10
 RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
+_PEM_BYTES = 4 << 20
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
 _SERVER_NAME = re.compile(rb"([0-9a-f]{16})\.shardkv")
 _UNKNOWN_ISSUER = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
@@ -203,7 +204,7 @@ class Certificate:
 
 def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
     chain = _certificates_in(cert)
-    (key or cert).open("rb").close()  # the errors of OpenSSL do not name the file
+    _pem_text(key or cert)  # the errors of OpenSSL do not name the file
     context = _context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
     try:
@@ -226,10 +227,22 @@ def _reason(error: ssl.SSLError) -> str:
     return "it is not signed by the authority (`ca`)" if error.verify_code in _UNKNOWN_ISSUER else error.verify_message
 
 
+def _pem_text(path: Path) -> str:
+    """OpenSSL opens some of these files itself, so they must be in an encoding that it reads."""
+    with path.open(encoding="latin-1") as file:
+        text = file.read(_PEM_BYTES + 1)
+    if len(text) > _PEM_BYTES:
+        raise ValueError(f"{path} is larger than the limit of {_PEM_BYTES >> 20} MiB for certificates and keys")
+    if "\0".join("-----BEGIN") in text:
+        raise ValueError(f"{path} is saved as UTF-16: save it as UTF-8")
+    return text
+
+
 def _certificates_in(path: Path) -> list[bytes]:
     """The certificates of a PEM file, in DER. There is at least one."""
+    text = _pem_text(path)
     with suppress(ValueError):
-        if found := [*map(ssl.PEM_cert_to_DER_cert, _CERTIFICATE.findall(path.read_text(encoding="latin-1")))]:
+        if found := [*map(ssl.PEM_cert_to_DER_cert, _CERTIFICATE.findall(text))]:
             return found
     raise ValueError(f"{path} has no certificate: no line -----BEGIN CERTIFICATE----- with good data after it")
 

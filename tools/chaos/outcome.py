@@ -17,6 +17,7 @@ from shardkv.tools.chaos.nemesis import Band, Tally
 from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.system import System
 from shardkv.tools.cluster.local import Layout
+from shardkv.user_files import read_text
 
 PASSED, VIOLATION, NO_CONVERGENCE = "passed", "violation", "no convergence"
 
@@ -172,8 +173,8 @@ def totals(reports: Sequence[Path]) -> dict[str, Any]:
 
 def _read(folder: Path) -> dict[str, Any]:
     try:
-        found = json.loads((folder / "report.json").read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
+        found = json.loads(read_text(folder / "report.json", 64 << 20))
+    except (OSError, ValueError, RecursionError) as error:
         raise NoReport(f"{folder}: no report of a run that is over: {error}") from error
     if not isinstance(found, dict) or "cycles" not in found:
         raise NoReport(f"{folder}: its report.json is of something else")

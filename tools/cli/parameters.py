@@ -2,7 +2,7 @@
 a new command needs to do nothing.
 
 * A path may begin with `~`, also in a variable. An empty one is refused.
-* A number is never `nan`.
+* A number is never `nan`, and that of a group, a shard or a configuration fits into a request.
 * `--dir` on the command line beats SHARDKV_CONNECT.
 * A page is never written over an input, or over a file that is no page.
 """
@@ -24,6 +24,7 @@ from shardkv.places import MANIFEST_FILE, TOKEN_FILE
 from shardkv.tools.failure import USAGE, fail
 from shardkv.user_files import user_path
 
+SENT_NUMBERS = ("gid", "shard", "num")
 PAGE_OPTIONS = ("--html", "--picture")
 PAGE_SUFFIXES = (".html", ".htm", ".svg")
 
@@ -67,6 +68,8 @@ def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
             value = values.get(parameter.name or "")
             if isinstance(value, float) and math.isnan(value):
                 raise click.BadParameter("nan is not a number", context, parameter)
+            if parameter.name in SENT_NUMBERS and isinstance(value, int) and value >> 63:
+                raise click.BadParameter("it is too large", context, parameter)
             if parameter.opts[0] in PAGE_OPTIONS and isinstance(value, Path):
                 _check_page(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
         if _names_a_directory(context):

@@ -52,6 +52,7 @@ MAX_SHARDS = 1 << 14
 MAX_GROUP_PEERS = 9
 MAX_EXPORTS = 10_000
 MAX_PORT = 65_535
+MAX_GID = (1 << 31) - 1
 MAX_INCARNATION = (1 << 63) - 1
 """The largest integer of TOML."""
 
@@ -79,7 +80,7 @@ def read_settings(path: Path) -> PeerSettings:
     """Read the file of a peer. Raises `SettingsError`."""
     found = _read_file(path, LEVEL_FORMAT)
     cluster = found.hex("cluster", CLUSTER_ID_BYTES)
-    gid = found.integer("gid", 0, (1 << 31) - 1)
+    gid = found.integer("gid", 0, MAX_GID)
     peers: dict[int, Address] = {}
     incarnations: dict[int, int] = {}
     for number, table in found.numbered("peers", MAX_GROUP_PEERS).items():
@@ -366,6 +367,7 @@ class Manifest:
             raise SettingsError(f"{folder / missing} {why}, the peers can't do without")
         group = self.groups[gid]
         peers = {number: parse_address(text) for number, text in enumerate(group.addresses)}
+        redis = self.redis + 10 * (gid - 1) + peer
         cert, key = (_if_there(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
         return PeerSettings(
             cluster=self.cluster,
@@ -382,7 +384,7 @@ class Manifest:
             key=key,
             lease_reads=self.lease_reads,
             keep_exports=self.keep_exports,
-            redis=("127.0.0.1", self.redis + 10 * (gid - 1) + peer) if self.redis and gid else None,
+            redis=("127.0.0.1", redis) if self.redis and gid and redis <= MAX_PORT else None,
             secret=replace(self.secret, ca=_if_there(folder, CA_FILE)),
             admin=self.token.verifier,
         )
@@ -552,6 +554,8 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
             for gid, group in sorted(manifest.groups.items())
         },
     }
+    if max(manifest.groups, default=0) > MAX_GID:
+        raise SettingsError(f"group {max(manifest.groups)}: the number of a group is at most {MAX_GID}")
     is_new = not (folder / MANIFEST_FILE).exists()
     if is_new:
         refuse_other_data(folder)

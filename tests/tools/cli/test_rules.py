@@ -99,6 +99,7 @@ def test_one_key_is_not_taken_for_a_list_of_keys(notes):
         (["get", "k", "--deadline", "nan"], "nan is not a number"),
         (["put", "k", "v", "--ttl", "inf"], "too long"),
         (["lock", "k", "--ttl", "inf", "true"], "too long"),
+        (["ctrl", "leave", "9" * 30], "too large"),
         (["demo", "--html", "none/page.html"], "there is no folder none"),
     ],
 )
@@ -171,9 +172,22 @@ def test_serve_refuses_other_shards_than_the_manifest_has(tmp_path):
     assert not (tmp_path / "server-1-0").exists()
 
 
+@pytest.mark.parametrize("name", ["ca.crt", "server-1-0.crt", "server-1-0.key"])
+def test_certificates_from_windows_are_read_or_the_cause_is_named(tmp_path, name):
+    call("init", "--out", tmp_path, "--tls", *INIT)
+    text = (tmp_path / name).read_text()
+    (tmp_path / name).write_text(text, "utf-8-sig", newline="\r\n")
+    assert read_settings(tmp_path / "server-1-0.toml").certificate
+    for data, told in ((text.encode("utf-16"), "saved as UTF-16"), (bytes(5 << 20), "limit of 4 MiB")):
+        (tmp_path / name).write_bytes(data)
+        result = call("serve", tmp_path / "server-1-0.toml")
+        assert result.exit_code == 2 and told in result.stderr
+
+
 # --- streams ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("line", "words", "code", "told"),
     [
@@ -189,6 +203,7 @@ def test_a_stream_that_cannot_be_used_is_one_line(notes, line, words, code, told
     assert done.returncode == code and told in done.stderr and done.stderr.count(b"\n") == 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("line", ["2>/dev/full", "2>&-"])
 def test_the_exit_code_is_right_without_standard_error(line):
     assert shell(line, "stauts").returncode == 2

@@ -123,6 +123,15 @@ def test_a_new_incarnation_changes_one_value_also_behind_links(file, tmp_path):
     assert file.is_symlink() and file.read_text() == before.replace(str(old.incarnation), "7")
 
 
+def test_no_group_makes_files_that_cannot_be_read_again(file):
+    made, group = up(file.parent, redis=6379), GroupSpec.fresh(("127.0.0.1:9",))
+    with pytest.raises(SettingsError, match="at most 2147483647"):
+        write_manifest(file.parent, made.with_group(1 << 40, group))
+    assert need_manifest(file.parent) == made
+    made.with_group(9000, group).write_settings(file.parent, 9000)
+    assert read_settings(file.parent / "server-9000-0.toml").redis is None
+
+
 def test_only_the_owner_may_read_any_file_with_a_secret(tmp_path):
     before = os.umask(0)
     try:

@@ -70,6 +70,7 @@ def test_the_data_of_others_is_refused_and_damaged_data_is_not(settings, tmp_pat
     refuse_foreign(settings)
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_other_shards_than_on_the_disk_or_at_the_controllers_end_a_peer(tmp_path):
     async def ends(settings, told):
