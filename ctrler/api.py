@@ -11,6 +11,7 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
     STATUS   []                                        [{current next cancelled cleaned left trouble steps waiting}]
     HISTORY  [first, last | null]                      [[[num, config JSON, request, begun ms, in force ms] ...]]
     REPORT   [gid, {peer name: address}]               []       the addresses of a group's peers
+    MEMBERS  [gid, {peer name: address}, peers, next]  []       as REPORT; other peers below `next` were removed
     CANCEL   [request | num, accept loss]              [num]    cancel this change, unless it has ended;
                                                                 `num` is 0 if it had not begun
     REQUEST  [request]                                 [state, num, why]    what became of it (`RequestState`)
@@ -38,6 +39,7 @@ from typing import Any, NamedTuple
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.router import MEMBERS as MEMBERS_METHOD
 from shardkv.client.router import QUERY as QUERY_METHOD
 from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
 from shardkv.client.router import REPORT as REPORT_METHOD
@@ -79,6 +81,7 @@ class Control(IntEnum):
     GRANT = 44
     WITHDRAW = 45
     UPGRADE = 46
+    MEMBERS = MEMBERS_METHOD
 
 
 class RequestState(StrEnum):
@@ -104,12 +107,16 @@ _ABOUT_THE_PEER = (
     Method.PEER_FAILPOINTS,
     Method.PEER_REPLACE,
     Method.PEER_VIEW,
+    Method.PEER_MEMBERS,
+    Method.PEER_ADD,
+    Method.PEER_REMOVE,
 )
 """These calls need the same role in group 0 as in other groups."""
 
 NEEDS: dict[int, Role] = {
     **dict.fromkeys((Control.QUERY, Control.STATUS, Control.HISTORY, Control.REQUEST), Role.READ),
     Control.REPORT: Role.PEER,
+    Control.MEMBERS: Role.PEER,
     # The records of the controllers contain the verifiers of tokens. So a new method is closed here by default.
     **{method: Role.PEER for method in Method if method not in _ABOUT_THE_PEER},
 }

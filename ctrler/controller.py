@@ -32,7 +32,7 @@ import trio
 
 from shardkv.client.group_caller import another_format
 from shardkv.client.router import Routing
-from shardkv.config import NOBODY, NSHARDS, ShardConfig
+from shardkv.config import MAX_SERVERS, NOBODY, NSHARDS, ShardConfig
 from shardkv.ctrler.api import WAS_CANCELLED, PastConfig
 from shardkv.ctrler.config_store import (
     CLEANED,
@@ -77,7 +77,7 @@ from shardkv.ctrler.moves import (
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.tokens import TOKENS_MAX, Grant
-from shardkv.places import peer_name
+from shardkv.places import peer_name, split_name
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
@@ -159,6 +159,14 @@ def _made(make: Callable[[ShardConfig], ShardConfig | None], current: ShardConfi
 def server_names(gid: int, count: int) -> tuple[str, ...]:
     """The names of a group's peers. Unlike the addresses, they never change."""
     return tuple(peer_name(gid, i) for i in range(count))
+
+
+def _merged(known: Mapping[str, str], told: Mapping[str, str], removed: Callable[[int], bool]) -> dict[str, str]:
+    """The addresses of a group after a report. A freeze takes no more than a group can have peers. If there are more, some
+    are of removed peers, probably the oldest; the group's leader will tell."""
+    numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in told}
+    others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
+    return {name: known[name] for name in others[max(0, len(others) + len(told) - MAX_SERVERS) :]} | dict(told)
 
 
 class Controller:
@@ -337,7 +345,9 @@ class Controller:
                     await self._require_empty(state.current)
                 for gid, addresses in sorted(new_groups.items()):
                     names = server_names(gid, len(addresses))
-                    await self.report(gid, dict(zip(names, addresses, strict=True)), newest=False)
+                    # Peers that have reported themselves know their names better: members may have come and gone.
+                    if set(addresses) != set((await self.addresses(gid)).values()):
+                        await self.report(gid, dict(zip(names, addresses, strict=True)), newest=False)
                 posted = await self._post(state, new, request)
             except Refused as error:
                 await self.refuse(request, str(error))  # or a late repeat could succeed, after the caller was told no
@@ -638,15 +648,22 @@ class Controller:
             if now == cleanup or await self._put_cleanup(now, version):
                 return
 
-    async def report(self, gid: int, addresses: Mapping[str, str], *, newest: bool = True) -> None:
-        """Store the addresses of a group's peers."""
+    async def report(
+        self,
+        gid: int,
+        addresses: Mapping[str, str],
+        *,
+        newest: bool = True,
+        removed: Callable[[int], bool] = lambda peer: False,
+    ) -> None:
+        """Store the addresses of some of a group's peers, and forget those of the peers that were `removed`."""
         while True:
             value, version = await self._get(addresses_key(gid), newest=newest)
             known = {} if value is None else unpack_addresses(value, self._cluster)
-            if all(known.get(name) == address for name, address in addresses.items()):
+            if (merged := _merged(known, addresses, removed)) == known:
                 return
             try:
-                await self.store.put(addresses_key(gid), pack_addresses({**known, **addresses}, self._cluster), version)
+                await self.store.put(addresses_key(gid), pack_addresses(merged, self._cluster), version)
                 return
             except (VersionMismatch, Maybe, NoKey):
                 continue

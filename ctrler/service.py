@@ -22,7 +22,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
-from shardkv.config import ShardConfig
+from shardkv.config import MAX_GID, ShardConfig
 from shardkv.ctrler.api import (
     CHANGES,
     NEEDS,
@@ -323,6 +323,8 @@ class ControllerService:
                 (gid,) = array(args, 1)
                 await self.controller.forget(checked_gid(gid))
                 return [int(Code.OK)]
+            case Control.MEMBERS:
+                return await self._take_members(*array(args, 4))
             case _:
                 gid, names = array(args, 2)
                 await self.controller.report(checked_gid(gid), checked_names(names))
@@ -330,6 +332,18 @@ class ControllerService:
                 self._reported.set()
                 self._wake.set()
                 return [int(Code.OK)]
+
+    async def _take_members(self, gid: Any, names: Any, peers: Any, next_id: Any) -> list[Any]:
+        """Leaders repeat their reports. If one has no news, it must not wake idle controllers."""
+        members = [checked_int(peer, 0, MAX_GID, "a peer") for peer in array(peers)]
+        below = checked_int(next_id, 0, MAX_GID, "a peer")
+        await self.controller.report(
+            checked_gid(gid),
+            checked_names(names),
+            newest=not self._knows_store,
+            removed=lambda peer: peer < below and peer not in members,
+        )
+        return [int(Code.OK)]
 
     def _waits(self, wanted: bytes) -> QueuedChange | None:
         return next((waiting for waiting in self._queue if waiting.requests[0].args[0] == wanted), None)

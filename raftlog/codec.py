@@ -35,6 +35,7 @@ from shardkv.raftlog.types import (
     FIRST_LEVEL,
     LEVEL,
     MAX_ENTRY_BYTES,
+    OPERATIONS_LEVEL,
     Entry,
     EntryKind,
     HardState,
@@ -243,6 +244,8 @@ def unpack_entry(value: Any) -> Entry:
 def pack_membership(membership: Membership) -> list[Any]:
     """Encode a membership."""
     members = [[list(m) for m in membership.voters], [list(m) for m in membership.learners]]
+    if membership.next_id > max(membership.peers, default=-1) + 1:  # the newest member was removed
+        return [*members, membership.level, membership.next_id]
     return members if membership.level == FIRST_LEVEL else [*members, membership.level]
 
 
@@ -253,9 +256,10 @@ def unpack_membership(value: Any) -> Membership:
         return tuple(Member(_int(i), _int(n)) for i, n in (array(m, 2) for m in array(items)))
 
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
-    voters, learners = array(value, None if level > LEVEL else 3 if level > FIRST_LEVEL else 2)[:2]
+    numbered = OPERATIONS_LEVEL <= level <= LEVEL and len(value) == 4
+    voters, learners = array(value, None if level > LEVEL or numbered else 3 if level > FIRST_LEVEL else 2)[:2]
     try:
-        return Membership(members(voters), members(learners), level)
+        return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0)
     except CodecError:
         raise
     except ValueError as error:

@@ -6,7 +6,8 @@ node (`shardkv.raftlog.node`) does it. While the disk works, the core goes on: h
 never wait for an fsync.
 
 This module takes the input to the rules of each role (`election`, `follower`, `leadership`), and decides what may
-leave when. `rollback` has the rules for a peer that went back in time.
+leave when. `rollback` has the rules for a peer that went back in time, and `member_rules` those for new and removed
+peers.
 
 A *promise* is something that other peers rely on, even if this one crashes: a request for votes, a granted vote, the
 acknowledgement of entries or of a snapshot. A peer's vote for itself is one too. The rules for promises and for all
@@ -34,7 +35,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, assert_never
 
-from shardkv.raftlog import election, follower, leadership, rollback
+from shardkv.raftlog import election, follower, leadership, member_rules, rollback
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
@@ -122,6 +123,7 @@ class RaftCore:
                     leader.transfer_to = None
                     state.mark("transfer timed out")
                 if now >= leader.next_heartbeat:
+                    member_rules.promote(state, leader, now)
                     leadership.on_heartbeat_time(state, leader, now)
                 else:
                     leadership.hedge(state, leader, now)

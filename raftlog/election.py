@@ -97,7 +97,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         grant = (
             message.term > state.term
             and up_to_date
-            and state.electable
+            and state.may_vote
             and not sticky(state, now)
             and now >= state.quiet_until
         )
@@ -108,7 +108,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         message.term == state.term
         and free
         and up_to_date
-        and state.electable
+        and state.may_vote
         and now >= state.quiet_until
         and state.leader is None
         and (message.transfer or not sticky(state, now))

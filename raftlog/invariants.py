@@ -99,6 +99,8 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
         raise _broken(
             core, f"it has the progress of peers {sorted(leader.progress)}, but the others are {state.peers()}"
         )
+    if state.log.membership_since > state.commit:
+        _check_change(core, state, leader)
     for peer, progress in leader.progress.items():
         _check_progress(core, peer, progress, last)
     if leader.confirmed or leader.rounds:
@@ -106,6 +108,20 @@ def _check_leader(core: RaftCore, state: CoreState, leader: Leader) -> None:
     waiting, most = leader.waiting_reads(), state.config.reads_max
     if waiting > most:
         raise _broken(core, f"{waiting} reads wait; at most {most} are allowed")
+
+
+def _check_change(core: RaftCore, state: CoreState, leader: Leader) -> None:
+    """The last membership is not committed. It must follow from the one before, by the rules of `member_rules`."""
+    since = state.log.membership_since
+    old, new = state.log.membership_at(since - 1), state.membership
+    if not old.voters:
+        return
+    if since > leader.term_start and (state.commit < leader.term_start or state.committed_membership is not old):
+        raise _broken(core, f"it changes the membership at {since}, and has committed only {state.commit}")
+    if len(set(old.voting) ^ set(new.voting)) > 1 or not set(new.voting) <= set(old.peers):
+        raise _broken(core, f"the voters go from {old.voting} to {new.voting} in one step")
+    if new.next_id < old.next_id or any(map(old.has_removed, new.peers)):
+        raise _broken(core, f"a number may be used twice: after {old} comes {new}")
 
 
 def _check_rounds(core: RaftCore, state: CoreState, leader: Leader) -> None:
@@ -261,7 +277,10 @@ def _check_led_on(core: RaftCore, before: Before, after: Before) -> None:
     seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts]
     confirmed = quorum_value(state.membership, [*seen, (state.me, float("inf"))])
     for context, index in answered:
-        if index > state.applied or context > confirmed:
+        then = state.log.membership_at(max(index, state.log.base.index))
+        # A round may have been confirmed before a voter came or went, and have waited for the state machine since.
+        gone = [(peer, float("inf")) for peer in then.voting if peer not in leader.progress]
+        if index > state.applied or context > max(confirmed, quorum_value(then, [*seen, *gone])):
             behind = f"applied {state.applied}, a quorum has acknowledged {confirmed:g}"
             raise _broken(core, f"answered the reads at {index} of round {context}: {behind}")
 

@@ -600,7 +600,8 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
     membership = state.membership
     known = membership.incarnation_of(peer)
     if known is None or not membership.is_voter(peer):
-        return f"peer {peer} is not a voter of this group"
+        learns = "" if known is None else ": it is still being added, so go on with that"
+        return f"peer {peer} is not a voter of this group{learns}"
     if peer == state.me:
         return f"peer {peer} leads: it has not lost its disk"
     if len(membership.voters) - 1 < membership.quorum:

@@ -302,11 +302,11 @@ class Node:
             self._role_changed = trio.Event()
 
     def deliver(self, envelopes: Sequence[Envelope]) -> None:
-        """Messages from the network. Messages from peers outside the membership are dropped. So are
-        new entries while too many wait to be applied; the leader sends them again."""
-        membership = self.core.state.membership
+        """Messages from the network. Messages from removed peers are dropped. So are new entries while too many wait
+        to be applied; the leader sends them again."""
+        membership = self.core.state.committed_membership
         for envelope in envelopes:
-            if not membership.voters or envelope.sender in membership.peers:
+            if not membership.has_removed(envelope.sender):
                 if type(envelope.message) is StateHash:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
                 elif type(envelope.message) is not AppendEntries or not self._backlog.is_long():
@@ -372,6 +372,15 @@ class Node:
     def replace_member(self, peer: PeerId, incarnation: int) -> LogId | ReplacementRefused:
         """See `RaftCore.replace_member`; use `shardkv.raftlog.membership.admit_replacement`."""
         outcome = self.core.replace_member(peer, incarnation, self.time_ms(), self.clock())
+        self._ring()
+        return outcome
+
+    def change_members(self, change: Callable[[int, float], T]) -> T:
+        """Call a rule of `shardkv.raftlog.member_rules` with the group's time and the clock; use
+        `shardkv.raftlog.member_changes`."""
+        time_ms, now = self.time_ms(), self.clock()
+        self.core.state.at(now)
+        outcome = change(time_ms, now)
         self._ring()
         return outcome
 

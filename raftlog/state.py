@@ -184,6 +184,8 @@ class Progress:
     """The peer went back in time. It does not count until it has this entry, and the others have committed it."""
     released: int = 0
     """The latest heartbeat round when the last release was sent."""
+    goal: tuple[int, float] = (0, float("-inf"))
+    """For a learner: the end of the log at some time, and that time (`shardkv.raftlog.member_rules`)."""
 
     def may_lead(self, heard_after: float) -> bool:
         """The peer was heard after this time, and nothing prevents it from leading."""
@@ -513,9 +515,16 @@ class CoreState:
         return self.log.membership
 
     @property
+    def committed_membership(self) -> Membership:
+        """The membership at the commit index. A later one in the log may still be truncated."""
+        if self.commit >= self.log.membership_since:
+            return self.log.membership
+        return self.log.membership_at(max(self.commit, self.log.base.index))
+
+    @property
     def committed_level(self) -> int:
-        """The level at the commit index. A higher one in the log may still be truncated."""
-        return self.log.membership_at(max(self.commit, self.log.base.index)).level
+        """The level at the commit index."""
+        return self.committed_membership.level
 
     def hard(self, commit: int) -> HardState:
         """The hard state to save, with this commit index."""
@@ -528,15 +537,15 @@ class CoreState:
         return self.mode is Mode.RECOVERING and self.recover_to == ZERO
 
     @property
+    def may_vote(self) -> bool:
+        """It has lost nothing, and its disk works. Its own membership does not count: it may be a voter, and not know it
+        yet."""
+        return self.mode is Mode.VOTER and not self.stalled and not self.slow and self.installing is None
+
+    @property
     def electable(self) -> bool:
-        """May vote and campaign: a voter that has lost nothing and whose disk works."""
-        return (
-            self.mode is Mode.VOTER
-            and not self.stalled
-            and not self.slow
-            and self.installing is None
-            and self.membership.is_voter(self.me)
-        )
+        """May vote and campaign."""
+        return self.may_vote and self.membership.is_voter(self.me)
 
     @property
     def may_lead(self) -> bool:

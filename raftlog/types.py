@@ -111,6 +111,8 @@ class Membership:
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
     level: int = LEVEL
+    next_id: PeerId = 0
+    """The number of the next new member. It is above all that the group has ever had."""
     # Computed once, because the core needs them at every step.
     peers: tuple[PeerId, ...] = field(init=False, repr=False, compare=False)
     """All members, voters first."""
@@ -127,12 +129,17 @@ class Membership:
             raise ValueError(f"{len(self.voters)} voters; at most {MAX_VOTERS} are allowed")
         if list(self.voters) != sorted(self.voters) or list(self.learners) != sorted(self.learners):
             raise ValueError("the members are not sorted by id")
+        object.__setattr__(self, "next_id", max(self.next_id, max(ids, default=-1) + 1))
         object.__setattr__(self, "peers", tuple(ids))
         object.__setattr__(self, "voting", tuple(ids[: len(self.voters)]))
         object.__setattr__(self, "quorum", len(self.voters) // 2 + 1)
 
     def is_voter(self, peer: PeerId) -> bool:
         return peer in self.voting
+
+    def has_removed(self, peer: PeerId) -> bool:
+        """The peer is no member, and its number is used up."""
+        return peer < self.next_id and peer not in self.peers
 
     def incarnation_of(self, peer: PeerId) -> int | None:
         """The incarnation that this peer must have; None if it is not a member."""
@@ -216,7 +223,8 @@ class Shortage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReplacementRefused:
-    """The group does not accept the replacement. `why` is one line. If `later`, another try may succeed."""
+    """The group does not accept a replacement, or another change of its members. `why` is one line. If `later`,
+    another try may succeed."""
 
     why: str
     later: bool = True

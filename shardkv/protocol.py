@@ -47,6 +47,9 @@ class Method(IntEnum):
     PEER_VIEW = 74
     PEER_DISK_IDS = 75
     PEER_UPGRADE = 76
+    PEER_MEMBERS = 77
+    PEER_ADD = 78
+    PEER_REMOVE = 79
     BACKUP_OPEN = 80
     BACKUP_PAGE = 81
 
@@ -54,7 +57,7 @@ class Method(IntEnum):
 NEEDS: dict[int, Role] = {
     **dict.fromkeys((Method.GET, Method.GET_MANY, Method.SCAN, Method.STATUS), Role.READ),
     **dict.fromkeys((Method.TTL, Method.EXPIRY, Method.WATCH, Method.CHANGES, Method.TICK), Role.READ),
-    **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS), Role.READ),
+    **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS, Method.PEER_MEMBERS), Role.READ),
     Method.WRITE: Role.WRITE,
     **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS, Method.PEER_UPGRADE), Role.PEER),
 }

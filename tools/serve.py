@@ -9,6 +9,7 @@ The peer writes its events to standard output, one per line. With `--json` they 
     leader      term           follower   term, leader
     trouble     text: something is wrong, but the peer keeps running
     error       text, exit: why the peer ends, and with which exit code. Also one line on standard error
+    removed     text: its group has removed the peer, which now ends normally
     stopped     nothing else: the peer ended normally
 
 After SIGTERM or SIGINT the peer hands over leadership and ends. After a second signal it ends at once.
@@ -244,11 +245,23 @@ def _host(settings: PeerSettings) -> tuple[RunPeer, Callable[[PeerSettings], Non
     if settings.gid == 0:
         from shardkv.ctrler.service import create_controller, run_controller
 
-        return run_controller, partial(create_controller, forming=True)
+        return run_controller, partial(_create, create_controller)
     from shardkv.peer.host import run_peer
     from shardkv.peer.raft_replica import create_peer
 
-    return run_peer, partial(create_peer, forming=True)
+    return run_peer, partial(_create, create_peer)
+
+
+def _create(create: Callable[..., None], settings: PeerSettings) -> None:
+    """The first peers of a group form it together. One that was added asks its group."""
+    if not settings.added:
+        create(settings, forming=True)
+        return
+    import trio
+
+    from shardkv.peer.members import admit_first_disk
+
+    create(settings, recover_to=trio.run(admit_first_disk, settings))
 
 
 async def _until_told(run: RunPeer, settings: PeerSettings, report: EventWriter) -> None:

@@ -38,6 +38,8 @@ PROTOCOLS = (5, 5)
 MAX_FRAME_BYTES = 8 << 20
 """The longest frame, in bytes without its length. The largest append and the largest page fit in."""
 MAX_HANDSHAKE_BYTES = 512
+MAX_ADDRESS_BYTES = 260
+"""A host name of 253 bytes and a port fit in."""
 AT_WORK = 0
 """The call id of a reply to no call."""
 MAX_CALL = 1 << 64
@@ -119,11 +121,14 @@ class Hello:
     level: int = LEVEL
     protocol: int = PROTOCOLS[1]
     """The version that the server has chosen."""
+    address: str = ""
+    """Where a peer listens. Programs before version 0.4.0 neither send nor read it."""
 
     def encode(self) -> bytes:
         """As a frame."""
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
-        return frame(dumps([MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]))
+        row = [MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]
+        return frame(dumps([*row, self.address] if 0 < len(self.address.encode()) <= MAX_ADDRESS_BYTES else row))
 
 
 def decode_hello(body: bytes) -> Hello:
@@ -140,7 +145,8 @@ def decode_hello(body: bytes) -> Hello:
         raise FrameError(f"no handshake: unknown kind of connection {kind}")
     if gid is None and kind == Kind.PEER:
         raise FrameError("no handshake: a peer names its group")
-    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol)
+    address = row[11] if row[11:] and type(row[11]) is str else ""
+    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address)
 
 
 def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:

@@ -67,6 +67,7 @@ class _Link:
         self.outbox: Outbox | None = None
         self.scope = trio.CancelScope()
         self.failures = 0
+        self.connected = False
 
 
 class TcpTransport:
@@ -86,6 +87,8 @@ class TcpTransport:
         self.messages_sent = 0
         self.on_trouble: Callable[[str], None] = lambda text: None
         self.on_broken: Callable[[], None] = lambda: None
+        self.address = ""
+        """Where this peer listens, as it tells the others."""
         self._troubles = Troubles(lambda text: self.on_trouble(text))
         self._cluster = cluster
         self._gid = gid
@@ -108,6 +111,15 @@ class TcpTransport:
         link = self._links[peer] = _Link(address)
         if self._nursery is not None:
             self._nursery.start_soon(self._keep, peer, link)
+
+    def forget(self, peer: int) -> None:
+        """Close the connection to a peer, and make no new one."""
+        if (link := self._links.pop(peer, None)) is not None:
+            link.scope.cancel()
+
+    def reaches(self, peer: int) -> bool:
+        """Whether there is a connection to this peer."""
+        return peer in self._links and self._links[peer].connected
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """See `Transport.send`. A message shared by several envelopes is encoded once."""
@@ -141,14 +153,14 @@ class TcpTransport:
 
     async def _keep(self, peer: int, link: _Link) -> None:
         pause_s, longest_s = BACKOFF_S
-        while True:
+        while self._links.get(peer) is link:
             with trio.CancelScope() as link.scope:
                 try:
                     if await self._use(peer, link):
                         pause_s = BACKOFF_S[0]
                         self.on_broken()
                 finally:
-                    link.outbox = None
+                    link.outbox, link.connected = None, False
                 await trio.sleep(pause_s * self._rng.uniform(0.5, 1.0))
             pause_s = BACKOFF_S[0] if link.scope.cancelled_caught else min(2 * pause_s, longest_s)
 
@@ -157,7 +169,7 @@ class TcpTransport:
         where = address_text(link.address)
         outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
         try:
-            hello = Hello(Kind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer)
+            hello = Hello(Kind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer, address=self.address)
             stream, _ = await dial(link.address, hello, self._token)
         except HandshakeRefused as refused:
             self._troubles(f"peer {peer} at {where} refused this one: {refused}")
@@ -169,7 +181,7 @@ class TcpTransport:
             return False
         if link.failures >= UNREACHED_TOLD:
             self._troubles(f"peer {peer} at {where} is reached again")
-        link.failures = 0
+        link.failures, link.connected = 0, True
         outbox.bytes_max = LINK_BYTES_MAX
         async with stream, trio.open_nursery() as nursery:
             nursery.start_soon(_watch, stream, nursery.cancel_scope)

@@ -481,6 +481,8 @@ class TcpServer:
         self._level = level
         self._peers: list[Hello] = []
         """The handshakes of the peers that are connected, the newest last."""
+        self.on_peer: Callable[[int, str], None] = lambda peer, address: None
+        """Called when a peer of the group has connected, with the address that it names, or ""."""
         self.clients = 0
         self.connections = 0
         self.counts = PortCounts()
@@ -689,6 +691,7 @@ class TcpServer:
             stream.allowed_bytes = math.inf
         if hello.kind is Kind.PEER:
             self._peers.append(hello)
+            self.on_peer(hello.sender, hello.address)
             try:
                 await self._from_peer(stream, deframer, hello)
             finally:

@@ -38,6 +38,9 @@ class ControllerCaller(GroupCaller):
         """Returns the group and the address of other peers of the cluster."""
         self._given = self.addresses
         self._asked_at = -inf
+        self._searched_at = -inf
+        """When the other peers were asked last. They have their own time: a question to a controller that is gone must not
+        keep them from their turn."""
         self._told_at = -inf
         self._turns = 0
 
@@ -55,7 +58,8 @@ class ControllerCaller(GroupCaller):
         if now >= self._told_at + OLD_S and now >= self._asked_at + SILENT_S:
             self._ask([(0, self.likely_leader)], replace=True)
         attempt = await super().attempt(method, args, timeout_s, repeatable=repeatable, late_s=late_s)
-        if attempt.reply is None and trio.current_time() >= self._asked_at + SILENT_S:
+        if attempt.reply is None and trio.current_time() >= self._searched_at + SILENT_S:
+            self._searched_at = trio.current_time()
             peers, first = self.peers(), self._turns * PEERS_AT_ONCE
             self._turns += 1
             others = [peers[(first + n) % len(peers)] for n in range(min(PEERS_AT_ONCE, len(peers)))]
@@ -80,6 +84,10 @@ class ControllerCaller(GroupCaller):
             told = controllers_in(body)
         except (CallFailed, CodecError):
             return
+        self.know(told, replace=replace)
+
+    def know(self, told: Sequence[str], *, replace: bool = True) -> None:
+        """A peer has told these addresses."""
         kept = (*self._given, self.likely_leader) if replace else self.addresses
         self.addresses = tuple(dict.fromkeys((*kept, *told)))
         self.denied = {known: why for known, why in self.denied.items() if known in self.addresses}

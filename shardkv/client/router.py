@@ -42,6 +42,10 @@ REPORT = 39
 """REPORT [gid, {peer name: address}] -> []. A peer sends this when it starts, so that the controllers know its
 address."""
 
+MEMBERS = 47
+"""MEMBERS [gid, {peer name: address}, [peer ...], next peer] -> []. A leader says that its group has only these peers
+below the next number, and where some of them are."""
+
 TOKENS = 43
 """TOKENS [] -> [[[name, verifier, role, made ms] ...]]. The cluster's tokens for programs. Every peer asks for them."""
 

@@ -13,13 +13,14 @@ import trio
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
 from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
-from shardkv.protocol import Code, Method, bad_request, checked_level, error
-from shardkv.raftlog.codec import CodecError, array
+from shardkv.protocol import Code, Method, bad_request, checked_int, checked_level, error
+from shardkv.raftlog.codec import MAX_INT, CodecError, array
 from shardkv.raftlog.levels import Level, NotRaised
+from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.membership import admit_replacement
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node
-from shardkv.raftlog.types import LEVEL, ReplacementRefused
+from shardkv.raftlog.types import LEVEL, Member, ReplacementRefused
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
 from shardkv.version import VERSION
 
@@ -27,6 +28,10 @@ STATUS_S = 0.05
 """How old a status may be. A caller who asks thousands of times at once must not stop the peer."""
 REPLACE_S = 5.0
 """How long a leader tries to get its group's consent to a replacement."""
+MAX_PEER = (1 << 31) - 1
+"""The highest number of a peer."""
+OF_THE_GROUP = (Method.PEER_REPLACE, Method.PEER_UPGRADE, Method.PEER_ADD, Method.PEER_REMOVE)
+"""A caller of these must name the group that it means."""
 
 
 def set_failpoints(specs: list[Any], *, allowed: bool) -> list[Any]:
@@ -79,6 +84,27 @@ async def answer_replace(node: Node, request: Request) -> None:
         request.reply([int(Code.OK), list(outcome)])
 
 
+async def answer_change(node: Node, address_of: Callable[[int], str | None], request: Request) -> None:
+    """Answer PEER_ADD or PEER_REMOVE."""
+    adds = request.method == Method.PEER_ADD
+    try:
+        peer, *rest = array(request.args, 2 if adds else 1)
+        peer = checked_int(peer, 0, MAX_PEER, "a peer")
+        new = [Member(peer, checked_int(number, 1, MAX_INT - 1, "an incarnation")) for number in rest]
+    except CodecError as problem:
+        request.reply(bad_request(problem))
+        return
+    if not node.is_leader():
+        leader = node.leader()
+        request.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
+        return
+    outcome = await (add_member(node, new[0]) if adds else remove_member(node, peer))
+    if isinstance(outcome, ReplacementRefused):
+        request.reply(error(Code.MAYBE if outcome.later else Code.REFUSED, outcome.why))
+    else:
+        request.reply([int(Code.OK), list(outcome)])
+
+
 def refuse_unknown(request: Request) -> None:
     """Refuse a method that does not exist."""
     request.reply(error(Code.BAD_REQUEST, f"unknown method {request.method!r:.40}"))
@@ -108,7 +134,7 @@ class Admin:
     def on_requests(self, requests: Sequence[Request]) -> None:
         """Answer callers that did not name a group."""
         for request in requests:
-            if request.method in (Method.PEER_REPLACE, Method.PEER_UPGRADE) or not self.on_request(request):
+            if request.method in OF_THE_GROUP or not self.on_request(request):
                 refuse_unknown(request)
 
     def on_request(self, request: Request) -> bool:
@@ -140,7 +166,7 @@ class Admin:
             "gid": settings.gid,
             "peer": settings.peer,
             "incarnation": settings.incarnation,
-            "controllers": list(settings.controllers),
+            "controllers": list(self._replica.controllers()),
             "boot": self._replica.boot,
             **levels_of(self._replica.level),
         }

@@ -28,6 +28,7 @@ import trio
 
 from shardkv.peer.first_format import refuse_old_peer
 from shardkv.places import peer_name
+from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import (
@@ -37,6 +38,7 @@ from shardkv.raftlog.storage import (
     StateLost,
     fill_state,
     read_base,
+    read_entries,
     state_tables,
 )
 from shardkv.raftlog.types import ZERO, InitialState
@@ -157,6 +159,8 @@ def _check_refill(log: LmdbEngine, why: str) -> None:
     try:
         with log.read() as txn:
             base, membership = read_base(txn)
+            if base != ZERO and len(membership.peers) == 1:  # others may have been added since
+                membership = LogView(base, membership, tuple(read_entries(txn))).membership
     except StoreError:
         return  # recovery looks at log/ next, and repairs it or raises
     if base != ZERO and len(membership.peers) == 1:

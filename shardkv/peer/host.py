@@ -7,17 +7,15 @@ the host opens a port.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
 from random import SystemRandom
 from typing import Protocol
 
 import trio
 
-from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.router import REPORT
-from shardkv.errors import Refused, leaves
+from shardkv.errors import leaves
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
+from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import Admin, refuse_unknown
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
@@ -27,7 +25,6 @@ from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.settings import PeerSettings
-from shardkv.peer.shard_check import compare_shards
 from shardkv.peer.shard_views import ShardViews
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
@@ -36,7 +33,6 @@ from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Access, Role, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
 from shardkv.raftlog.net.base import Request
-from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.store.engine import CorruptRecord
 
@@ -112,7 +108,7 @@ class _Host:
         self._free_bytes: int | None = None
         self._admin = Admin(replica, lambda: self._port.status(), self._status, self._views, stop, tasks)
         self._server = GroupServer(
-            replica.node, replica.machine, settings.address_of, self._not_for_the_group, _authors_of(settings)
+            replica.node, replica.machine, replica.address_of, self._not_for_the_group, _authors_of(settings)
         )
         self._shards = None
         if isinstance(replica, RaftReplica) and settings.gid:
@@ -142,8 +138,7 @@ class _Host:
         with replica.reading() as txn:
             replica.machine.shard_count(txn)  # raises if the disk has another number
         if self._access is not None:
-            controllers = ControllerCaller(replica.rpc, settings.controllers, rng=SystemRandom())
-            self._tokens = TokenWatch(self._access, controllers, settings.directory, self._port.check_tokens)
+            self._tokens = TokenWatch(self._access, replica.to_controllers, settings.directory, self._port.check_tokens)
             tasks.start_soon(self._tokens.run, replica.trouble)
         if settings.metrics is not None:
             await self._listen(
@@ -159,6 +154,7 @@ class _Host:
             tasks.start_soon(self._service.run)
         tasks.start_soon(self._stop_when, self._stop)
         tasks.start_soon(self._stop_when, replica.shrink)
+        tasks.start_soon(self._stop_when, replica.removed)
         await replica.run(tasks)
 
     def _status(self) -> HostStatus:
@@ -194,7 +190,7 @@ class _Host:
 
         replica, settings = self._replica, self._replica.settings
         redis = RedisServer(
-            partial(clients_of, replica.rpc, settings.controllers, SystemRandom()),
+            lambda *args: clients_of(replica.rpc, replica.controllers(), SystemRandom(), *args),
             wall_ms,
             node=(settings.gid, replica.at_once(self._server.on_requests)),
             access=self._access,
@@ -229,42 +225,10 @@ class _Host:
 
 # --- a peer of a shard group -----------------------------------------------------------------------------------------
 
-REPORT_AGAIN_S = 10.0
-"""If the controllers refuse this peer's address, how long to wait before it is sent again."""
-
-
-class AddressReport:
-    """Tells the controllers this peer's address, once. It may have changed since the last start. (Names never
-    change.)"""
-
-    needs: Mapping[int, Role] = {}
-
-    def __init__(self, settings: PeerSettings, rpc: TcpRpcClient) -> None:
-        self._settings = settings
-        self._controllers = (
-            ControllerCaller(rpc, settings.controllers, rng=SystemRandom()) if settings.controllers else None
-        )
-
-    def on_request(self, request: Request) -> bool:
-        """It answers no requests."""
-        return False
-
-    async def run(self) -> None:
-        """Run until the controllers have the address. Raises `FormatMismatch` if they have another number of shards."""
-        if self._controllers is not None:
-            names = {self._settings.name: self._settings.address_of(self._settings.peer)}
-            while True:
-                try:
-                    await self._controllers.call(REPORT, [self._settings.gid, names], deadline_s=None)
-                    break
-                except Refused:  # they have another token; their log says so
-                    await trio.sleep(REPORT_AGAIN_S)
-            await compare_shards(self._controllers, self._settings.shards)
-
 
 async def run_peer(settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
     """Run a peer of a shard group until `stop` is set."""
     await run_replicas(
         lambda **after: RaftReplica(settings, GroupMachine(settings.shards), on_event, **after),
-        lambda replica: host(replica, stop, lambda replica, server: AddressReport(settings, replica.rpc)),
+        lambda replica: host(replica, stop, lambda replica, server: AddressReport(replica)),
     )

@@ -17,10 +17,12 @@ import trio
 
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.admin import answer_replace, answer_upgrade
+from shardkv.peer.address_book import MemberWatch
+from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
 from shardkv.peer.disk import STATE_STALL_S, open_disk
 from shardkv.peer.exports import ExportKeeper
 from shardkv.peer.followers import FollowerWatch
+from shardkv.peer.members import GroupMembers
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
@@ -29,6 +31,7 @@ from shardkv.raftlog.codec import array
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.integrity import Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
+from shardkv.raftlog.member_rules import needed_incarnation
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpTransport
@@ -152,7 +155,7 @@ class RaftReplica(Replica):
             rng,
             settings.secret,
         )
-        self._transport.on_trouble = self.trouble
+        self._transport.on_trouble, self._transport.address = self.trouble, self.book.peers[settings.peer]
         self.node = Node(
             RaftCore(settings.peer, settings.config, disk.initial, rng, boot_clock()),
             self.rsm,
@@ -173,6 +176,9 @@ class RaftReplica(Replica):
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
         self._followers = FollowerWatch(self.node)
         self._forming = Formation(self.node, disk_ids, self._ask_disk_ids)
+        self._members = MemberWatch(
+            settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
+        )
 
     def _report_recovered(self, initial: InitialState, config_of: ConfigOf) -> None:
         for text in initial.repaired:
@@ -220,13 +226,22 @@ class RaftReplica(Replica):
         return self.node.at_once(sink, alone=True)
 
     def incarnation_of(self, peer: int) -> int | None:
-        """The incarnation of a peer of the group. If this peer has no log yet, its settings say it."""
-        membership = self.node.core.state.membership
-        return membership.incarnation_of(peer) if membership.voters else self.settings.incarnations.get(peer)
+        """The lowest incarnation that a peer of the group may have, None if it was removed. If this peer has no log yet,
+        its settings say it."""
+        state = self.node.core.state
+        return needed_incarnation(state, peer) if state.membership.voters else self.settings.incarnations.get(peer, 0)
+
+    def members(self) -> GroupMembers:
+        """See `Replica`."""
+        return self._members.members()
+
+    def controllers(self) -> tuple[str, ...]:
+        """See `Replica`."""
+        return self.book.controllers if self.settings.gid else self._members.controllers()
 
     def use_port(self, port: TcpServer) -> None:
         """See `Replica`."""
-        self._offered = port.offered
+        self._offered, port.on_peer = port.offered, self._members.on_hello
         self._log.before_commit = port.flush
 
     def transfer(self, to: int) -> bool:
@@ -239,7 +254,11 @@ class RaftReplica(Replica):
             case Method.PEER_REPLACE:
                 tasks.start_soon(answer_replace, self.node, request)
             case Method.PEER_UPGRADE:
-                tasks.start_soon(answer_upgrade, self.level, self.node, self.settings.address_of, request)
+                tasks.start_soon(answer_upgrade, self.level, self.node, self.address_of, request)
+            case Method.PEER_ADD | Method.PEER_REMOVE:
+                tasks.start_soon(answer_change, self.node, self.address_of, request)
+            case Method.PEER_MEMBERS:
+                request.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_DISK_IDS:
                 request.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:
@@ -287,7 +306,7 @@ class RaftReplica(Replica):
                 "repaired": scrub.repaired,
             },
             "members": [
-                [peer, status.membership.is_voter(peer), self.settings.address_of(peer)]
+                [peer, status.membership.is_voter(peer), self.address_of(peer)]
                 for peer in sorted(status.membership.peers)
             ],
             "followers": [list(follower) for follower in self._followers.followers()],
@@ -304,13 +323,14 @@ class RaftReplica(Replica):
             tasks.start_soon(exports.run)
         for task in (self._transport.run, self._form, self._report_roles, self._scrub.run, self._followers.run):
             tasks.start_soon(task)
+        tasks.start_soon(self._watch_members)
         await self.node.run()
 
     async def _ask_disk_ids(self, peer: int) -> list[Any]:
         """Raises `FormatMismatch` if the member was created with another level: its entry 1 would differ from ours. Before
         this peer has the list of all disks, no member is formed, so none can have raised its level."""
         settings = self.settings
-        ask = partial(self.rpc.call, settings.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=ANSWER_S)
+        ask = partial(self.rpc.call, self.address_of(peer) or "", args=[], gid=settings.gid, timeout_s=ANSWER_S)
         theirs, ours = level_in(await ask(Method.PEER_INFO)), self.level.committed()
         answer = array(await ask(Method.PEER_DISK_IDS))[1:]
         if theirs != ours and answer[:1] == [False] and len(self._forming.disk_ids.ids) == 1:
@@ -330,6 +350,13 @@ class RaftReplica(Replica):
                 f"{lost}: the old disk of {name} is lost, with its votes and acknowledged writes. The new one may not vote. "
                 f"`shardkv peer replace {name} --dir {self.settings.directory.parent}` gives it a disk that its group fills"
             ) from None
+
+    async def _watch_members(self) -> None:
+        await self._members.run()
+        self.on_event(
+            {"event": "removed", "text": "its group has removed it, so it ends. Its directory can be deleted"}
+        )
+        self.removed.set()
 
     async def _report_roles(self) -> None:
         before: tuple[bool, int, int | None] | None = None

@@ -16,11 +16,16 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
+from random import SystemRandom
 from typing import Any
 
 import trio
 
+from shardkv.client.controller_caller import ControllerCaller
 from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.peer.address_book import AddressBook
+from shardkv.peer.members import GroupMembers
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog.levels import Level
@@ -28,6 +33,7 @@ from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.writer import ThreadWriter
@@ -83,6 +89,9 @@ class Replica(ABC):
         self.on_event = on_event
         self.rpc = TcpRpcClient(settings.cluster, settings.routes, settings.secret)
         """For all calls that the peer makes. The host opens it."""
+        self.book = AddressBook(settings)
+        self.removed = trio.Event()
+        """Set when the peer finds that its group has removed it. Then it ends."""
         self.shortage = ""
         """How much disk space is left and what helps, while there is too little; otherwise ""."""
         self.scope = trio.CancelScope()
@@ -100,6 +109,28 @@ class Replica(ABC):
         """The disk has failed. End the process, unless a new replica can repair this."""
         if not (isinstance(error, CorruptRecord) and self.start_over(str(error))):
             die(self.settings.name, self.on_event, error)
+
+    def address_of(self, peer: int) -> str | None:
+        """Where a peer of the group is now."""
+        return self.book.peers.get(peer)
+
+    def controllers(self) -> tuple[str, ...]:
+        """Where the controllers are now."""
+        return self.book.controllers
+
+    @cached_property
+    def to_controllers(self) -> ControllerCaller:
+        """For all calls that the peer makes to the controllers, so that each profits from what the others find out."""
+        caller = ControllerCaller(self.rpc, self.controllers(), rng=SystemRandom())
+        caller.peers = self._others
+        return caller
+
+    def _others(self) -> list[tuple[int, str]]:
+        """Whom to ask where the controllers are, if they are silent."""
+        found, settings = self.members(), self.settings
+        if found is None or found.membership.level < OPERATIONS_LEVEL:
+            return []
+        return [(settings.gid, address) for peer, address in found.addresses.items() if peer != settings.peer]
 
     # --- what only a replica of a Raft group does --------------------------------------------------------------------
 
@@ -120,6 +151,10 @@ class Replica(ABC):
 
     def incarnation_of(self, peer: int) -> int | None:
         """The incarnation of a peer of the group."""
+        return None
+
+    def members(self) -> GroupMembers | None:
+        """The members of its group."""
         return None
 
     def use_port(self, port: TcpServer) -> None:  # noqa: B027

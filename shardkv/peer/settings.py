@@ -64,6 +64,8 @@ class PeerSettings:
     """The size of the map of each database. None: see `shardkv.store.map_size`."""
     level: int = LEVEL
     """The level that a new group begins with, the same on all its peers. Later only the disk counts."""
+    added: bool = False
+    """The peer was added to a group that existed. So it does not form one, and the group must agree to its first disk."""
 
     # These are in no file. They come from the program that runs the peer.
     config: RaftConfig = field(default_factory=RaftConfig)

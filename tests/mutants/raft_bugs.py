@@ -415,8 +415,8 @@ RAFT = (
         (
             Edit(
                 "shardkv.raftlog.state",
-                "            self.mode is Mode.VOTER\n            and not self.stalled",
-                "            not self.stalled",
+                "return self.mode is Mode.VOTER and not self.stalled",
+                "return not self.stalled",
             ),
         ),
     ),

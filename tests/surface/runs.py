@@ -173,6 +173,10 @@ def _peers(run: Runner) -> None:
     run("status --json", "a peer is dead")
     run("peer replace server-3-2 --json")
     run("peer kill none-such", "no such peer")
+    run("peer add server-3-3 --json")
+    run("peer remove server-3-3 --json")
+    run("peer add server-3-3", "its number was used")
+    run("peer remove server-3-9", "no such peer")
     for peer in range(3):
         run(f"peer kill server-3-{peer}")
     run("ctrl join 3 --deadline 1", "the change goes on")

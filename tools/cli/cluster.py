@@ -21,6 +21,7 @@ from shardkv.tools.cli.common import (
     told_to_end,
 )
 from shardkv.tools.cli.legacy import RenamedOption
+from shardkv.tools.cli.serve import checked_addresses
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
 
@@ -229,6 +230,11 @@ def _peer_command(name: str, text: str, example: str) -> None:
     @json_option
     def command(peer_name: str, folder: Path, as_json: bool) -> None:
         async def work(cluster: Any) -> None:
+            if name == "stop":
+                from shardkv.tools.cluster.members import stop_warning
+
+                if line := await stop_warning(cluster, peer_name):
+                    warn(line)
             done = getattr(cluster, name)(peer_name)
             if done is not None:
                 await done
@@ -239,7 +245,7 @@ def _peer_command(name: str, text: str, example: str) -> None:
 
 
 _peer_command("kill", "End it at once, with kill -9.", "server-0-1")
-_peer_command("stop", "Hand over leadership, then end.", "server-1-0")
+_peer_command("stop", "Hand over leadership, then end. It warns if the group has no majority then.", "server-1-0")
 _peer_command("start", "Start it from its own disk, and wait until it listens.", "server-0-1")
 _peer_command("pause", "Stop its process for a while (SIGSTOP). Its connections stay open.", "server-2-0")
 _peer_command("resume", "Continue a paused peer (SIGCONT).", "server-2-0")
@@ -277,9 +283,63 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
         click.echo(f"{peer_name} has a new disk, and recovers up to {at.term}:{at.index}: see `shardkv status`")
 
 
+@peer.command("add")
+@click.argument("peer_name", metavar="NAME")
+@click.option("--address", metavar="HOST:PORT", help="Where it will listen. Only for a cluster of `shardkv init`.")
+@click.option("--wait", is_flag=True, help="Also in a cluster of `shardkv init`, return only when it votes.")
+@dir_option
+@json_option
+def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as_json: bool) -> None:
+    """Add a peer to a running group. It is a learner first, and votes when it has caught up.
+
+    Its number must be the next one that the group has never used. If the command is interrupted, run it again.
+
+    If `shardkv up` runs the cluster, the peer is started, and the command waits until it votes. If `shardkv init` made
+    it, the command writes the peer's files into --dir. Copy them to its machine, and run `shardkv serve --new NAME.toml`
+    there.
+
+    \b
+    Examples: shardkv peer add server-0-3
+              shardkv peer add server-1-3 --address 10.0.0.4:7100 --dir three
+    --json: name, done, votes.
+    """
+    from shardkv.tools.cluster.members import add_peer
+
+    given = () if address is None else checked_addresses("--address", address)
+    if len(given) > 1:
+        fail("--address: a peer has one address", USAGE)
+    votes = _do(folder, lambda cluster: add_peer(cluster, peer_name, *given, wait=wait))
+    if as_json:
+        put_out({"name": peer_name, "done": "add", "votes": votes})
+    elif votes:
+        click.echo(f"{peer_name} is a voter")
+    else:
+        click.echo(f"{peer_name} is a learner: start it with `shardkv serve --new {folder / peer_name}.toml`")
+
+
+@peer.command("remove")
+@click.argument("peer_name", metavar="NAME")
+@dir_option
+@json_option
+def remove_member(peer_name: str, folder: Path, as_json: bool) -> None:
+    """Remove a peer from its group for good, whether it runs or not. If it leads, it hands over first. Then it ends.
+
+    It is refused, with exit code 2, if the voters that stay and answer would be no majority. If the command is
+    interrupted, run it again. If `shardkv up` runs the cluster, the peer's directory is kept as NAME.removed.
+
+    \b
+    Example: shardkv peer remove server-0-0
+    --json: name, done.
+    """
+    from shardkv.tools.cluster.members import remove_peer
+
+    _do(folder, lambda cluster: remove_peer(cluster, peer_name))
+    put_out({"name": peer_name, "done": "remove"}) if as_json else click.echo(f"{peer_name} is removed")
+
+
 @click.group(cls=Group)
 def group() -> None:
-    """Commands for the shard groups of a cluster on this machine.
+    """Commands for the shard groups of a cluster.
 
     \b
     Example: shardkv group add 3
@@ -289,17 +349,42 @@ def group() -> None:
 @group.command("add")
 @click.argument("gid", type=click.IntRange(1))
 @click.option("--replicas", default=3, show_default=True, help="Peers of a new group.")
+@click.option("--address", metavar="HOST:PORT,...", help="Its peers. Only for a cluster of `shardkv init`.")
 @dir_option
 @json_option
-def add(gid: int, replicas: int, folder: Path, as_json: bool) -> None:
+def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: bool) -> None:
     """Start group GID and add it to the configuration.
 
+    If `shardkv init` made the cluster, this writes the files of the group's peers into --dir. Start each with `shardkv
+    serve --new`. Then `shardkv ctrl join GID`, or this command again, adds the group.
+
     \b
-    Example: shardkv group add 3
-    --json: gid, done.
+    Examples: shardkv group add 3
+              shardkv group add 2 --address 10.0.0.4:7200 --dir three
+    --json: gid, done, joined.
     """
-    _do(folder, lambda cluster: cluster.add_group(gid, replicas))
-    put_out({"gid": gid, "done": "add"}) if as_json else click.echo(f"group {gid} has joined")
+    from shardkv.tools.cluster.new_files import add_group_elsewhere
+
+    given = () if address is None else checked_addresses("--address", address)
+
+    async def work(cluster: Any) -> bool:
+        if not cluster.manifest.local:
+            if _given("replicas"):
+                fail("--replicas: in a cluster of `shardkv init`, --address names the peers", USAGE)
+            return await add_group_elsewhere(cluster, gid, given)
+        if given:
+            fail("--address: `shardkv up` runs this cluster, and chooses the ports itself", USAGE)
+        await cluster.add_group(gid, replicas)
+        return True
+
+    joined = _do(folder, work)
+    if as_json:
+        put_out({"gid": gid, "done": "add", "joined": joined})
+    elif joined:
+        click.echo(f"group {gid} has joined")
+    else:
+        files = folder / f"server-{gid}-*.toml"
+        click.echo(f"start each of {files} with `shardkv serve --new`, then run `shardkv ctrl join {gid}`")
 
 
 @group.command("remove")

@@ -23,7 +23,7 @@ SECTIONS = {
         "down": ("cluster:down", "Stop all peers of the cluster."),
         "status": ("status:status", "Show the state of every peer."),
         "top": ("top:top", "Show the running cluster as a dashboard."),
-        "peer": ("cluster:peer", "Kill, stop, start, pause, resume or replace one peer."),
+        "peer": ("cluster:peer", "Add, remove, replace, stop, start, kill or pause one peer."),
         "group": ("cluster:group", "Add or remove a shard group."),
         "get": ("data:get", "Read a key."),
         "put": ("data:put", "Write a key."),

@@ -73,9 +73,9 @@ def init(
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
     encrypt = True if tls else False if insecure else None
-    specs = {0: GroupSpec.fresh(_addresses("--ctrl", ",".join(controllers)))}
+    specs = {0: GroupSpec.fresh(checked_addresses("--ctrl", ",".join(controllers)))}
     for gid, text in enumerate(groups, 1):
-        specs[gid] = GroupSpec.fresh(_addresses("--group", text))
+        specs[gid] = GroupSpec.fresh(checked_addresses("--group", text))
     everywhere = [address for spec in specs.values() for address in spec.addresses]
     if len(set(everywhere)) != len(everywhere):
         twice = next(address for address in everywhere if everywhere.count(address) > 1)
@@ -133,7 +133,8 @@ def _certificates(names: list[str]) -> dict[str, str]:
         fail('to encrypt what other machines can read, first: pip install "shardkv[tls]" (or --insecure)', USAGE)
 
 
-def _addresses(option: str, texts: str) -> tuple[str, ...]:
+def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
+    """The addresses of one group, from an option."""
     from shardkv.raftlog.net.address import address_list
     from shardkv.tools.cluster.settings import MAX_GROUP_PEERS
 
@@ -167,9 +168,9 @@ def serve(file: Path, new: bool, failpoints: str | None, as_json: bool) -> None:
     \b
     Example: shardkv serve server-1-0.toml
 
-    JSON keys: event (imported, recovered, listening, leader, follower, trouble, error, stopped), time (unix ms),
-    monotonic, name, and those of the event. Exit codes: 0 ended as asked, 2 wrong call or file, 3 the data cannot be
-    used, 4 the address cannot be listened on.
+    JSON keys: event (imported, recovered, listening, leader, follower, trouble, error, removed, stopped), time
+    (unix ms), monotonic, name, and those of the event. Exit codes: 0 ended as asked, 2 wrong call or file, 3 the data
+    cannot be used, 4 the address cannot be listened on.
     """
     from shardkv.tools.serve import serve as serve_peer
 

@@ -3,6 +3,7 @@
 toml_file, toml_edit      read, write and change TOML files
 claim, settings           the directory of a cluster, and the settings files of peers and clusters
 fork_server, processes    start peers, find them again, send them signals
+members, new_files        add and remove peers; the files of peers and groups that come later
 peer_calls                calls about peers: their state, the leader of a group
 folder_source             fill a new cluster with the keys of a folder
 local                     `LocalCluster`: start, stop and change a cluster on this machine

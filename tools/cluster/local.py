@@ -26,7 +26,7 @@ import trio
 
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, settings_file, split_name
+from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -43,6 +43,7 @@ from shardkv.tools.cluster.peer_calls import (
     peer_row,
     peer_status,
     peer_statuses,
+    peers_of,
     shut_down,
 )
 from shardkv.tools.cluster.processes import (
@@ -201,12 +202,22 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def address(self, name: str) -> str:
         """The address of a peer."""
         gid, peer = self._numbers(name)
-        return self.manifest.groups[gid].addresses[peer]
+        return self.manifest.groups[gid].address_by_peer[peer]
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
         """The addresses by name, of one group or of all."""
         manifest = self.manifest
         return {name: self.address(name) for name in manifest.names(gid)}
+
+    async def present_addresses(self) -> dict[str, str]:
+        """The addresses of all peers by name. A cluster of `shardkv init` may have been changed from another copy of its
+        files, so its groups are asked."""
+        manifest = self.manifest
+        if manifest.local:
+            return self.addresses()
+        async with network(manifest.cluster, manifest.token) as rpc:
+            groups = await peers_of(rpc, {gid: group.address_by_peer for gid, group in manifest.groups.items()})
+        return {peer_name(gid, peer): address for gid, peers in groups.items() for peer, address in peers.items()}
 
     def settings(self, name: str) -> PeerSettings:
         """The settings of a peer."""
@@ -305,7 +316,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         from shardkv.ctrler.service import create_controller
         from shardkv.peer.raft_replica import create_peer
 
-        for peer in range(len(manifest.groups[gid].addresses)):
+        for peer in manifest.groups[gid].peers:
             settings = replace(manifest.settings(self.folder, gid, peer), level=level)
             if not (settings.directory / _last_made(manifest, settings.name)).exists():
                 self.tell(f"making {settings.name}")
@@ -455,8 +466,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
         already on the disks."""
         if not self.manifest.local:
-            names = [name for name in self.manifest.names() if await self._ask_to_end(name)]
-            await self._require_ended({name: at for name, at in self.addresses().items() if name not in names})
+            addresses = await self.present_addresses()
+            names = [name for name, address in addresses.items() if await self._ask_to_end(address)]
+            await self._require_ended({name: at for name, at in addresses.items() if name not in names})
             return names
         with self.locked():
             names = self.running()
@@ -500,7 +512,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def status(self) -> list[PeerRow]:
         """The state of every peer."""
         manifest = self.manifest
-        addresses = self.addresses()
+        addresses = await self.present_addresses()
         paused = {name for name in addresses if manifest.local and self.process(name).is_paused()}
         denied: dict[str, str] = {}
         async with network(manifest.cluster, manifest.token) as rpc:
@@ -508,7 +520,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             answers = await peer_statuses(rpc, asked, 1.0, denied)
         found = []
         for name, address in addresses.items():
-            gid, peer = self._numbers(name)
+            gid, peer = split_name(name) or self._numbers(name)
             row = peer_row(gid, peer, address, answers.get(name), denied.get(name))
             if manifest.local:
                 row["pid"] = self.process(name).pid()
@@ -556,16 +568,21 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def stop(self, name: str) -> None:
         """Let one peer hand over leadership and end."""
         if not self.manifest.local:
-            if not await self._ask_to_end(name):
-                raise ClusterError(f"{name} does not answer at {self.address(name)}")
+            address = (await self.present_addresses()).get(name) or self.address(name)
+            if not await self._ask_to_end(address):
+                raise ClusterError(f"{name} does not answer at {address}")
+            async with network(self.manifest.cluster, self.manifest.token) as rpc:
+                with trio.move_on_after(END_S):  # so that it can be started again at once
+                    while await peer_status(rpc, address) is not None:
+                        await trio.sleep(ASK_AGAIN_S)
             return
         self._running(name)
         await self._end([name])
 
-    async def _ask_to_end(self, name: str) -> bool:
+    async def _ask_to_end(self, address: str) -> bool:
         """Ask a peer on another machine to end. False if it does not answer. It may still take a moment."""
         async with network(self.manifest.cluster, self.manifest.token) as rpc:
-            return await shut_down(rpc, self.address(name))
+            return await shut_down(rpc, address)
 
     async def _require_ended(self, addresses: Mapping[str, str]) -> None:
         """Raises `ClusterError` if one of these peers is there."""

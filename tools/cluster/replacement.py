@@ -30,7 +30,7 @@ from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import NO_MAJORITY, LogId
 from shardkv.store.directory import has_owner
 from shardkv.tools.cluster.local import ASK_AGAIN_S, ClusterError, LocalCluster, UpReport, WrongCall
-from shardkv.tools.cluster.peer_calls import admit_replacement, leader_among, network
+from shardkv.tools.cluster.peer_calls import admit_replacement, leader_among, locate_group, network
 from shardkv.tools.cluster.peer_directory import aside_place, refuse_foreign, set_aside
 from shardkv.tools.cluster.settings import (
     MAX_INCARNATION,
@@ -106,6 +106,10 @@ async def _agreed(
     """Ask the group until it accepts the new incarnation."""
     gid, peer, name = settings.gid, settings.peer, settings.name
     others = {peer_name(gid, other): address_text(at) for other, at in settings.peers.items() if other != peer}
+    if (found := await locate_group(rpc, gid, others.values(), settings.controllers)) is not None:
+        if found.membership.has_removed(peer):
+            raise WrongCall(f"{name} was removed from its group: `shardkv peer add` adds a peer with a new number")
+        others |= {peer_name(gid, other): at for other, at in found.addresses.items() if other != peer}
     why = f"group {gid} has no leader that a majority without {name} follows"
     with trio.move_on_after(limit_s):
         while True:
@@ -135,8 +139,7 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
     folder, gid = cluster.folder, settings.gid
     set_aside(settings.directory)
     if manifest is not None and manifest.cluster == settings.cluster:
-        incarnations = tuple(number for _, number in sorted(settings.incarnations.items()))
-        manifest = manifest.with_group(gid, replace(manifest.groups[gid], incarnations=incarnations))
+        manifest = manifest.with_group(gid, manifest.groups[gid].with_incarnation(settings.peer, settings.incarnation))
         write_manifest(folder, manifest)
     if manifest is not None and manifest.local:
         manifest.write_settings(folder, gid, cluster.routes)

@@ -113,6 +113,7 @@ def read_settings(path: Path) -> PeerSettings:
         keep_exports=found.integer("keep_exports", 0, MAX_EXPORTS, 0),
         map_bytes=_map_bytes(found) if "map_bytes" in found else None,
         level=found.version("level", LEVEL, FIRST_LEVEL),
+        added=found.boolean("added", False),
         secret=replace(found.token("secret"), ca=found.file("ca")),
         admin=found.hex("admin", TOKEN_BYTES),
     )
@@ -184,6 +185,7 @@ def _values(settings: PeerSettings, base: Path) -> dict[str, Any]:
         "admin": settings.admin.hex(),
         "gid": settings.gid,
         "peer": settings.peer,
+        **({"added": True} if settings.added else {}),
         "data": _under(settings.directory, base),
         **({} if settings.listen == own else {"listen": address_text(settings.listen)}),
         "controllers": list(settings.controllers),
@@ -312,6 +314,32 @@ class GroupSpec:
     incarnations: tuple[int, ...]
     created: bool = False
     active: bool = True
+    numbers: tuple[int, ...] = ()
+    """Their numbers. Empty means 0, 1 and so on."""
+
+    def __post_init__(self) -> None:
+        if self.numbers == tuple(range(len(self.addresses))):
+            object.__setattr__(self, "numbers", ())
+
+    @property
+    def peers(self) -> tuple[int, ...]:
+        """The numbers of the peers."""
+        return self.numbers or tuple(range(len(self.addresses)))
+
+    @property
+    def address_by_peer(self) -> dict[int, str]:
+        """The address of each."""
+        return dict(zip(self.peers, self.addresses, strict=True))
+
+    @property
+    def incarnation_by_peer(self) -> dict[int, int]:
+        """The incarnation of each."""
+        return dict(zip(self.peers, self.incarnations, strict=True))
+
+    def with_incarnation(self, peer: int, incarnation: int) -> GroupSpec:
+        """A copy in which this peer, if it is there, has another disk."""
+        known = self.incarnation_by_peer
+        return replace(self, incarnations=tuple(incarnation if one == peer else known[one] for one in self.peers))
 
     @classmethod
     def fresh(cls, addresses: tuple[str, ...]) -> GroupSpec:
@@ -334,7 +362,7 @@ class Manifest:
     keep_exports: int = 0
     redis: int = 0
     """Where the first peer of group 1 answers Redis' clients on this machine; 0: nowhere. The next peers have the next ports,
-    and the next groups begin 10 ports later."""
+    and the next groups begin 10 ports later. So peers from number 10 on get none."""
     source: str = ""
     """The hash of the keys that the cluster begins with (`shardkv.tools.cluster.folder_source`). "" if it begins
     empty, or has them all."""
@@ -353,7 +381,7 @@ class Manifest:
     def names(self, gid: int | None = None) -> list[str]:
         """The names of all peers, or of the peers of one group, in order."""
         gids = sorted(self.groups) if gid is None else [gid]
-        return [peer_name(g, number) for g in gids for number in range(len(self.groups[g].addresses))]
+        return [peer_name(g, number) for g in gids for number in self.groups[g].peers]
 
     def with_group(self, gid: int, group: GroupSpec) -> Manifest:
         """A copy in which this group is added or replaced."""
@@ -366,7 +394,7 @@ class Manifest:
             why = "cannot be read: run this as its owner" if (folder / missing).exists() else "is missing: put it back"
             raise SettingsError(f"{folder / missing} {why}, the peers can't do without")
         group = self.groups[gid]
-        peers = {number: parse_address(text) for number, text in enumerate(group.addresses)}
+        peers = {number: parse_address(text) for number, text in group.address_by_peer.items()}
         redis = self.redis + 10 * (gid - 1) + peer
         cert, key = (_if_there(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
         return PeerSettings(
@@ -376,7 +404,7 @@ class Manifest:
             directory=folder.resolve() / peer_name(gid, peer),
             listen=peers[peer],
             peers=peers,
-            incarnations=dict(enumerate(group.incarnations)),
+            incarnations=group.incarnation_by_peer,
             controllers=self.controllers,
             store=self.store,
             shards=self.shards,
@@ -384,7 +412,7 @@ class Manifest:
             key=key,
             lease_reads=self.lease_reads,
             keep_exports=self.keep_exports,
-            redis=("127.0.0.1", redis) if self.redis and gid and redis <= MAX_PORT else None,
+            redis=("127.0.0.1", redis) if self.redis and gid and peer < 10 and redis <= MAX_PORT else None,
             secret=replace(self.secret, ca=_if_there(folder, CA_FILE)),
             admin=self.token.verifier,
         )
@@ -404,7 +432,7 @@ class Manifest:
 
         `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them."""
         replaced = []
-        for peer in range(len(self.groups[gid].addresses)):
+        for peer in self.groups[gid].peers:
             settings = self.settings(folder, gid, peer)
             settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
             if self.local:
@@ -418,9 +446,12 @@ def new_cluster_id() -> bytes:
     return secrets.token_bytes(CLUSTER_ID_BYTES)
 
 
-def certificate_files(names: Iterable[str]) -> dict[str, str]:
+def certificate_files(names: Iterable[str], authority: tuple[bytes, bytes] | None = None) -> dict[str, str]:
     """A new certificate authority, and a certificate for each of these peers. They never expire. Returns the texts of the
-    files `ca.crt`, `ca.key`, `NAME.crt` and `NAME.key`. Raises `ImportError` without the package `cryptography`."""
+    files `ca.crt`, `ca.key`, `NAME.crt` and `NAME.key`. Raises `ImportError` without the package `cryptography`.
+
+    An `authority` that exists is given as the texts of `ca.crt` and `ca.key`. Then only the peers' files are returned, and
+    `ValueError` or `TypeError` is raised if it cannot be used."""
     from datetime import datetime
 
     from cryptography import x509
@@ -433,7 +464,9 @@ def certificate_files(names: Iterable[str]) -> dict[str, str]:
 
     files = {}
     issuer, ca_key = named(f"shardkv authority {secrets.token_hex(8)}"), ec.generate_private_key(ec.SECP256R1())
-    for name in ("ca", *names):
+    if authority is not None:
+        issuer, ca_key = _authority(*authority)
+    for name in names if authority else ("ca", *names):
         subject, key = (
             (issuer, ca_key) if name == "ca" else (named("shardkv peer"), ec.generate_private_key(ec.SECP256R1()))
         )
@@ -447,6 +480,18 @@ def certificate_files(names: Iterable[str]) -> dict[str, str]:
         files[f"{name}.crt"] = certificate.public_bytes(Encoding.PEM).decode()
         files[f"{name}.key"] = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
     return files
+
+
+def _authority(certificates: bytes, key: bytes) -> tuple[Any, Any]:
+    """The name and the key of an authority. While it is being changed, `ca.crt` has two."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+    private = load_pem_private_key(key, None)
+    for certificate in x509.load_pem_x509_certificates(certificates):
+        if certificate.public_key() == private.public_key():
+            return certificate.subject, private
+    raise ValueError(f"it is not the key of {CA_FILE}")
 
 
 def read_manifest(folder: Path) -> Manifest | None:
@@ -464,7 +509,11 @@ def read_manifest(folder: Path) -> Manifest | None:
         incarnations = table.integers("incarnations", 1, MAX_INCARNATION)
         if len(addresses) != len(incarnations) or len(addresses) > MAX_GROUP_PEERS:
             raise table.wrong("incarnations", f"{len(incarnations)} of them for {len(addresses)} addresses")
-        groups[gid] = GroupSpec(addresses, incarnations, table.boolean("created", False), table.boolean("active", True))
+        numbers = table.integers("peers", 0, (1 << 31) - 1) if "peers" in table else tuple(range(len(addresses)))
+        if len(numbers) != len(addresses) or list(numbers) != sorted(set(numbers)):
+            raise table.wrong("peers", f"must be {len(addresses)} rising numbers, one for each address")
+        created, active = table.boolean("created", False), table.boolean("active", True)
+        groups[gid] = GroupSpec(addresses, incarnations, created, active, numbers)
         table.end()
     if 0 not in groups:
         raise found.wrong("groups", "group 0, the controllers, is missing")
@@ -548,6 +597,7 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
             str(gid): {
                 "created": group.created,
                 "active": group.active,
+                **({"peers": list(group.numbers)} if group.numbers else {}),
                 "addresses": list(group.addresses),
                 "incarnations": list(group.incarnations),
             }

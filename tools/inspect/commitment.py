@@ -127,11 +127,13 @@ def _on_a_majority(logs: tuple[LogShape, ...]) -> Iterator[LogId]:
             voters[peer] = max(incarnation, voters.get(peer, 0))
     newest = sorted(logs, key=lambda log: (log.term, log.last))  # of two copies of a disk, the later one counts
     counted = {log.peer: log for log in newest if log.counts and log.incarnation >= voters.get(log.peer, 1 << 64)}
-    quorum = len(voters) // 2 + 1
-    at_rest = len(counted) == len(voters) and not any(log.running for log in logs)
+    stopped = not any(log.running for log in logs)
     for at in {at for log in counted.values() for at in log.ends}:
         holders = [log for log in counted.values() if log.holds(at)]
-        in_its_term = sum(log.term == at.term for log in holders)
+        # While members change, the holders may differ about the voters. Then the proof must hold for each of them.
+        electorates = {frozenset(peer for peer, _ in log.voters) for log in holders if log.voters}
+        at_rest = stopped and all(some <= counted.keys() for some in electorates)
         no_rival = at_rest and all(log.holds(at) or log.last < at for log in counted.values())
-        if in_its_term >= quorum or (no_rival and len(holders) >= quorum):
+        sure = {log.peer for log in holders if no_rival or log.term == at.term}
+        if electorates and all(2 * len(sure & some) > len(some) for some in electorates):
             yield at

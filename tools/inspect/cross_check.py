@@ -77,9 +77,32 @@ class Group:
         return [Log(disk, disk.later, disk.later.shape) for disk in self.disks if disk.later and disk.later.shape]
 
     @cached_property
+    def electorates(self) -> list[frozenset[int]]:
+        """The voters as they are known to be committed, and those at the end of the newest log. They differ while a change
+        of the members is open. Empty if no disk says it."""
+        agreed = max((log for log in self.logs if log.facts.members), key=lambda log: log.shape.commit, default=None)
+        newest = max((log for log in self.logs if log.shape.voters), key=lambda log: log.shape.last, default=None)
+        found = [*([agreed.facts.members] if agreed else []), *([newest.shape.voters] if newest else [])]
+        return [frozenset(peer for peer, _ in voters) for voters in found]
+
+    @property
+    def voters(self) -> frozenset[int]:
+        """The committed ones."""
+        return self.electorates[0] if self.electorates else frozenset()
+
+    @property
     def size(self) -> int:
         """How many voters it has; 0 if no disk says it."""
-        return max((len(log.shape.voters) for log in self.logs), default=0)
+        return len(self.voters)
+
+    def learns(self, peer: int) -> bool:
+        """Whether the voters are known, and this peer is none of them."""
+        return bool(self.voters) and peer not in self.voters
+
+    def leave_no_majority(self, logs: Sequence[Log]) -> bool:
+        """Whether the voters without these peers are no majority, before an open change and after it."""
+        peers = {log.shape.peer for log in logs}
+        return bool(peers) and all(2 * len(voters - peers) <= len(voters) for voters in self.electorates)
 
     @property
     def spare(self) -> int:
@@ -136,7 +159,7 @@ def _lost_entries(group: Group) -> Iterator[Finding]:
     for at, witness in _stored_commits(group):
         lacking = [log for log in group.later if log.shape.holds(at) is False and not _knows_its_loss(log, at)]
         voting = [log for log in lacking if log.shape.counts]
-        if len(lacking) <= group.spare or not voting or at.index <= 1:  # a new peer makes entry 1 itself
+        if not group.leave_no_majority(lacking) or not voting or at.index <= 1:  # a new peer makes entry 1 itself
             continue
         names = [log.label for log in lacking]
         holders = [log.label for log in group.logs if log.shape.holds(at)]
@@ -213,7 +236,7 @@ def without_a_majority(group: Group, found: Sequence[Finding]) -> list[Finding]:
     places = {str(disk.place) for disk in group.disks}
     back = {one.place for one in found if one.kind == "rolled-back" and one.severity == "fault"} & places
     lost = {one.place for one in found if one.kind == "missing"} - places
-    names = {peer_name(group.gid, peer) for peer in range(group.size)}
+    names = {peer_name(group.gid, peer) for peer in group.voters}
     unfit = back | {str(disk.place) for disk in group.disks if disk.damage}
     if len(unfit) + sum(Path(place).name in names for place in lost) <= group.spare:
         return list(found)
@@ -231,7 +254,7 @@ def _lost_election(group: Group) -> Iterator[Finding]:
     witness = max(group.logs, key=lambda log: log.shape.last)
     term = witness.shape.last.term
     lacking = [log for log in group.later if log.shape.counts and log.shape.term < term]
-    if len(lacking) > group.spare:
+    if group.leave_no_majority(lacking):
         names = tuple(log.label for log in lacking)
         text = f"a majority has elected a leader in term {term}, but {listed(names)} never reached that term"
         evidence = tuple(log.standing() for log in (witness, *lacking))
@@ -396,7 +419,7 @@ def _different_states(group: Group) -> Iterator[Finding]:
         most, *others = sorted(hashes.values(), key=len, reverse=True)
         if not others:
             continue
-        outvoted = 2 * len(most) > group.size
+        outvoted = 2 * sum(log.shape.peer in group.voters for log in most) > group.size
         names = tuple(log.label for there in (others if outvoted else hashes.values()) for log in there)
         evidence = tuple(f"{listed(log.label for log in there)}: hash {found}" for found, there in hashes.items())
         cause = "faulty memory, a state that somebody has edited, or a bug"

@@ -400,25 +400,31 @@ def restore_peer(file: Path, directory: Path) -> Row:
         )
     found = import_peer(file, directory, manifest.cluster)
     with open_peer(directory) as peer, peer.view() as view:
-        manifest = _with_peer(manifest, peer, view)
+        manifest = _with_peer(manifest, folder, peer, view)
     write_manifest(folder, manifest)
     return {**found, "cluster": manifest.cluster.hex()}
 
 
-def _with_peer(manifest: Manifest, peer: OpenPeer, view: View) -> Manifest:
+def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> Manifest:
     """The manifest with the group of this peer, as the peer knows it."""
     from shardkv.tools.cluster.processes import free_ports  # which loads Trio
 
     gid, number = peer.stamp.gid, peer.stamp.peer
-    members = _membership(view, peer.stamp).voters
-    group = manifest.groups.get(gid)
-    if group is None:
-        used = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
-        addresses = tuple(f"127.0.0.1:{port}" for port in free_ports(len(members), frozenset(used)))
-        group = GroupSpec(addresses, tuple(member.incarnation for member in members), created=True)
-    incarnations = list(group.incarnations)
-    incarnations[number] = peer.stamp.incarnation
-    manifest = manifest.with_group(gid, replace(group, incarnations=tuple(incarnations)))
+    members = _membership(view, peer.stamp)
+    group = manifest.groups.get(gid) or GroupSpec((), (), created=True)
+    # Exports of one group may differ about its members. Those that were imported stay, and those of this one come.
+    known = {**dict(members.voters), **dict(members.learners), **group.incarnation_by_peer}
+    known = {
+        one: disk
+        for one, disk in known.items()
+        if not members.has_removed(one) or (folder / peer_name(gid, one)).exists()
+    }
+    known[number] = peer.stamp.incarnation
+    used = {int(text.rpartition(":")[2]) for other in manifest.groups.values() for text in other.addresses}
+    ports, numbers = iter(free_ports(len(known), frozenset(used))), tuple(sorted(known))
+    addresses = tuple(group.address_by_peer.get(one) or f"127.0.0.1:{next(ports)}" for one in numbers)
+    group = replace(group, addresses=addresses, incarnations=tuple(map(known.__getitem__, numbers)), numbers=numbers)
+    manifest = manifest.with_group(gid, group)
     if gid:
         return replace(manifest, shards=view.machine.shard_count(view.state))
     return replace(manifest, store="kvraft" if view.log is not None else "kvsrv")

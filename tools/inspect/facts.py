@@ -73,7 +73,8 @@ class Facts:
     """What a disk says about its group and cluster. A kvsrv has no `shape`.
 
     `applied` is None if state/ cannot be used. `shards` and `stages` are None if the log does not continue the state,
-    too. `members` are the (peer, incarnation) at the commit index, `leaders` the (term, peer) that entries name.
+    too. `members` are the (peer, incarnation) of the voters at the commit index; `learners` and `next_id` are as in
+    that membership. `leaders` are the (term, peer) that entries name.
     `moves` and `changes` are explained in `survey`.
     """
 
@@ -85,6 +86,8 @@ class Facts:
     recover_to: LogId = ZERO
     highest: LogId = ZERO
     members: tuple[tuple[int, int], ...] = ()
+    learners: tuple[tuple[int, int], ...] = ()
+    next_id: int = 0
     leaders: tuple[tuple[int, int], ...] = ()
     journal: tuple[Line, ...] = ()
     applied: LogId | None = None
@@ -93,6 +96,10 @@ class Facts:
     moves: Mapping[int, tuple[int, bool]] = field(default_factory=dict)
     stages: tuple[Stage, ...] | None = None
     changes: tuple[tuple[int, int, int, int], ...] = ()
+
+    def has_removed(self, peer: int) -> bool:
+        """Whether the removal of this peer is committed here."""
+        return peer < self.next_id and all(peer != member for member, _ in (*self.members, *self.learners))
 
     @classmethod
     def from_row(cls, row: Row) -> Facts:
@@ -108,9 +115,11 @@ class Facts:
             )
             for one in row.get("stages", ())
         ]
-        plain: Row = {key: row[key] for key in ("running", "base", "boot", "mode", "state_hash") if key in row}
+        plain: Row = {
+            key: row[key] for key in ("running", "base", "boot", "next_id", "mode", "state_hash") if key in row
+        }
         plain |= {key: LogId(*row[key]) for key in ("recover_to", "highest", "applied") if key in row}
-        plain |= {key: tuple(map(tuple, row.get(key, ()))) for key in ("members", "leaders", "changes")}
+        plain |= {key: tuple(map(tuple, row.get(key, ()))) for key in ("members", "learners", "leaders", "changes")}
         return cls(
             **plain,
             shape=LogShape.from_row(row["shape"]) if "shape" in row else None,

@@ -39,6 +39,7 @@ def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
     owned = [(disk, owner) for disk, owner in owned if owner.cluster == members.cluster]
     members.findings += [*_copies(owned), *_misplaced(owned, scope.lost)]
     old = dict(_replaced(owned, scope.folders))
+    old |= dict(_removed(owned))
     members.findings += old.values()
     chosen: dict[tuple[int, int], Disk] = {}
     for disk, owner in sorted(owned, key=lambda one: (one[1].incarnation, one[0].label == one[1].name, _end(one[0]))):
@@ -136,6 +137,15 @@ def _replaced(owned: Owned, folders: Sequence[ClusterFolder]) -> Iterator[tuple[
             )
 
 
+def _removed(owned: Owned) -> Iterator[tuple[Path, Finding]]:
+    """Disks of peers that are no members any more. They count for nothing."""
+    for disk, owner in owned:
+        group = (other for other, its in owned if its.gid == owner.gid and other.facts)
+        if witness := next((other for other in group if other.facts and other.facts.has_removed(owner.peer)), None):
+            text = f"{owner.name} was removed from its group, as the log of {witness.label} says: it is not compared"
+            yield disk.place, Finding("note", "set-aside", str(disk.place), text)
+
+
 # --- members that are not there --------------------------------------------------------------------------------------
 
 
@@ -149,7 +159,15 @@ def absent(
     there = {disk.label for disk in disks} | {
         disk.owner.name for group in groups.values() for disk in group.disks if disk.owner
     }
-    wanted = [peer_name(gid, peer) for gid, size in sorted(sizes.items()) for peer in range(size)]
+    voters = {gid: sorted(group.voters) for gid, group in groups.items()}
+    named = [name for folder in scope.folders for name in folder.incarnations]
+    wanted = [
+        name
+        for gid, size in sorted(sizes.items())
+        for name in [peer_name(gid, peer) for peer in voters.get(gid, ())]
+        or [name for name in named if _gid(name) == gid]
+        or [peer_name(gid, peer) for peer in range(size)]  # as it was when it joined: nothing here knows better
+    ]
     missing = [name for name in wanted if name not in there and all(name != path.name for path in scope.lost)]
     whole = next((folder for folder in scope.folders if folder.whole), None)
     lost = [path for path in scope.lost if path.name not in there]

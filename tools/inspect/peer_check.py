@@ -136,7 +136,7 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
             for one in said.relapses
             if one.since_ms <= moment <= one.time_ms
         }
-        if len(evidence) == group.size:  # all were down at one moment, so none can have filled another
+        if 0 < group.size <= len(evidence):  # all were down at one moment, so none can have filled another
             text = "all its peers were started on old copies: what was written after those copies is lost"
             advice = (
                 "If you have the newer directories, keep them: `shardkv inspect scan` reads their keys. Putting them back "
@@ -167,7 +167,7 @@ def _stateless(log: Log) -> bool:
 def no_state_left(group: Group) -> Iterator[Finding]:
     """Each peer waits for a snapshot that none can send."""
     stateless = [log.label for log in group.later if _stateless(log)]
-    if group.size and len(stateless) == group.size:
+    if group.size and len(stateless) >= max(group.size, len(group.later)):
         text = "no peer has a state that its log continues: what was compacted is lost"
         cause, advice = "state/ was lost on all peers", "Put the newest state/ of one peer back, or restore a backup."
         yield Finding("fault", "no-state", group.place, text, tuple(stateless), (), cause, advice)

@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import count
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
@@ -13,6 +14,8 @@ from shardkv.user_files import read_toml
 
 ASIDE = ".replaced"
 """`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
+REMOVED = ".removed"
+"""So does `shardkv peer remove`."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +38,7 @@ class ClusterFolder:
 @dataclass(frozen=True)
 class Scope:
     """`places` are to be read. `lost` are directories of peers that are empty, or that `cluster.toml` names in vain.
-    `aside` are old disks of replaced peers."""
+    `aside` are old disks of replaced and removed peers."""
 
     places: tuple[Path, ...]
     folders: tuple[ClusterFolder, ...]
@@ -55,7 +58,7 @@ def scope_of(paths: Iterable[Path]) -> Scope:
             places[beside if _is_peer(beside) else path] = None
             continue
         folders.append(_folder(path, inside))
-        aside += [one for one in inside if one.name.endswith(ASIDE)]
+        aside += [one for one in inside if one.name.endswith((ASIDE, REMOVED))]
         lost += sorted({*filter(_is_empty, inside), *_absent(folders[-1])})
         found = [one for one in inside if one not in aside and one not in lost]
         places |= dict.fromkeys(found if found or lost else [path])
@@ -118,7 +121,7 @@ def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
             peer_name(gid, peer): int(incarnation)
             for gid, group in groups.items()
             if local and group.get("created") and gid not in removed
-            for peer, incarnation in enumerate(group["incarnations"])
+            for peer, incarnation in zip(group.get("peers", count()), group["incarnations"], strict=False)
         }
         return ClusterFolder(path, local, cluster, incarnations, removed)
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings

@@ -44,7 +44,9 @@ def in_force(controllers: Group | None) -> InForce | None:
 def witnesses(group: Group) -> list[Facts]:
     """Peers of which at least one has everything that the group has committed. Empty if too few are at hand."""
     found = [disk.later for disk in group.disks if disk.later and (disk.later.shards is not None or disk.later.stages)]
-    voting = [facts for facts in found if facts.mode == "voter"]
+    voting = [
+        facts for facts in found if facts.mode == "voter" and not (facts.shape and group.learns(facts.shape.peer))
+    ]
     return found if len(voting) > max(group.spare, 0) else []
 
 

@@ -66,7 +66,8 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
         note for group in members.groups.values() if group.place not in faulty for note in peer_check.notes(group)
     )
     found += (
-        Finding("note", "set-aside", str(path), "the old disk of a replaced peer: not read") for path in scope.aside
+        Finding("note", "set-aside", str(path), f"the old disk of a {path.suffix[1:]} peer: not read")
+        for path in scope.aside
     )
     found.sort(key=lambda one: get_args(Severity).index(one.severity))
     worst = found[0].severity if found else "note"

@@ -65,6 +65,10 @@ async def crowd(client: Client, shape: Shape, rng: Random) -> None:
             nursery.start_soon(one, number)
 
 
+METHODS = [one for one in Method if one not in (Method.PEER_MEMBERS, Method.PEER_ADD, Method.PEER_REMOVE)]
+"""What a liar calls. Simulated peers are asked for changes of their members without the network."""
+
+
 class RightsBroken(AssertionError):
     """A peer did not refuse a call that the caller may not make."""
 
@@ -103,7 +107,7 @@ class Liar:
     def call(self) -> tuple[int, list[Any]]:
         """A method and its arguments, some of which make sense."""
         rng = self.rng
-        method = rng.choice((Method.WRITE, Method.WRITE, *Method, *range(32, 48), 99))
+        method = rng.choice((Method.WRITE, Method.WRITE, *METHODS, *range(32, 48), 99))
         shard = rng.choice((0, 1, self.number()))
         known: dict[int, list[Any]] = {
             Method.GET: [b"k0"],

@@ -113,8 +113,9 @@ def test_without_a_common_version_the_refusal_names_both_ranges(offered: Any) ->
 
 def test_fields_of_later_versions_are_ignored() -> None:
     lowest, highest = PROTOCOLS
-    row = [b"SKVR", [lowest, highest + 7], 2, b"cluster", 4, 0, 0, 0, b"token", b"nonce", 9, "a later field"]
-    assert decode_hello(dumps(row)) == Hello(Kind.CLIENT, b"cluster", 4, token=b"token", nonce=b"nonce", level=9)
+    row = [b"SKVR", [lowest, highest + 7], 2, b"cluster", 4, 0, 0, 0, b"token", b"nonce", 9, "h:1", "a later field"]
+    known = Hello(Kind.CLIENT, b"cluster", 4, token=b"token", nonce=b"nonce", level=9, address="h:1")
+    assert decode_hello(dumps(row)) == known
     assert decode_hello(dumps(row[:10])).level == 1
     assert decode_welcome(dumps([b"SKVR", highest, 0, "", b"cluster", b"", b"", 1])) == Welcome(cluster=b"cluster")
     assert decode_welcome(dumps([b"SKVR", highest, 99, "why", b"", b"", b""])) == Welcome(Answer.REFUSED, "why")

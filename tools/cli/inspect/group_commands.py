@@ -65,7 +65,7 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     done.findings = [found.text if found.place == group.place else f"{found.place}: {found.text}" for found in faults]
     done.fatal = done.fatal or bool(faults)
     there = {copy.head["peer"] for copy in copies}
-    done.not_compared = [peer_name(group.gid, peer) for peer in range(group.size) if peer not in there]
+    done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
     show([{**asdict(one), "merge": True} for one in merged], as_json, _merged_line)
     show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, copies)))
     sys.exit(max(worst, NEGATIVE if done.fatal or done.copies else 0))

@@ -1,0 +1,88 @@
+"""Add and remove a member at a running leader, and wait until that is committed. `shardkv.raftlog.member_rules` has the
+rules.
+
+**The rule of this module**: each call may be cancelled, and repeated at any peer. After a refusal with `later`, the change
+may still be committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+
+from shardkv.raftlog import leadership, member_rules
+from shardkv.raftlog.membership import LOOK_AGAIN_S
+from shardkv.raftlog.node import Node
+from shardkv.raftlog.state import Leader
+from shardkv.raftlog.types import LogId, Member, PeerId, ReplacementRefused
+
+CHANGE_S = 5.0
+"""How long a leader waits for each step."""
+
+NOT_LEADING = ReplacementRefused("this peer does not lead, or its group has not answered: ask the leader")
+
+
+async def add_member(node: Node, new: Member) -> LogId | ReplacementRefused:
+    """Make a peer the group's learner. Returns the position up to which its new disk must recover. The leader makes it a
+    voter when it has caught up."""
+    state, leader = node.core.state, await _ready_leader(node)
+    if leader is None:
+        return NOT_LEADING
+    at = node.change_members(lambda time_ms, now: member_rules.add_learner(state, leader, new, time_ms, now))
+    return await _committed(node, leader, at)
+
+
+async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
+    """Remove a voter or a learner. Returns a committed position at which it is no member. If it is this peer, it hands
+    over, and the next leader must be asked."""
+    state, leader = node.core.state, await _ready_leader(node)
+    if leader is None:
+        return NOT_LEADING
+    members, context = state.membership, leader.context
+    if members.has_removed(peer):
+        return state.log.id_at(state.commit)
+    if why := member_rules.against_removing(members, peer):
+        return ReplacementRefused(why, later=False)
+
+    def lacking() -> str:
+        return member_rules.majority_lacking(state, leader, peer, context)
+
+    node.leader()  # an idle group sends heartbeats again
+    await _while_leading(node, leader, lambda: not lacking(), 3 * state.config.election_max_s)
+    if state.role is not leader or state.membership != members:
+        return member_rules.NOT_NOW
+    if why := lacking():
+        return ReplacementRefused(why, later=False)
+    if peer == state.me:
+        await node.hand_over()
+        return NOT_LEADING
+    at = node.change_members(lambda time_ms, now: member_rules.remove(state, leader, peer, time_ms, now))
+    return await _committed(node, leader, at)
+
+
+async def _ready_leader(node: Node) -> Leader | None:
+    """The role of this peer, as soon as it may change the membership. None if it does not lead."""
+    state = node.core.state
+    leader = state.role
+    if not isinstance(leader, Leader):
+        return None
+    ready = await _while_leading(node, leader, lambda: leadership.may_change_membership(state, leader), CHANGE_S)
+    return leader if ready else None
+
+
+async def _committed(node: Node, leader: Leader, at: LogId | ReplacementRefused) -> LogId | ReplacementRefused:
+    if isinstance(at, ReplacementRefused):
+        return at
+    done = await _while_leading(node, leader, lambda: node.core.state.commit >= at.index, CHANGE_S)
+    return at if done else NOT_LEADING
+
+
+async def _while_leading(node: Node, leader: Leader, holds: Callable[[], bool], limit_s: float) -> bool:
+    """Wait until something holds. False if this leadership ends first, or the time."""
+    with trio.move_on_after(limit_s):
+        while node.core.state.role is leader:
+            if holds():
+                return True
+            await trio.sleep(LOOK_AGAIN_S)
+    return False

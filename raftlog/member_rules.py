@@ -1,0 +1,155 @@
+"""The rules by which a group gets and loses members (thesis, chapter 4). They need level 4.
+
+**The rule of this module**: a leader adds or removes one voter at a time, and only when the last change and an entry of
+its own term are committed. So a majority of one membership and a majority of the next always have a voter in common.
+
+* **A new peer is a learner first.** Its disk is made after that entry is committed, and recovers up to it. The leader
+  makes it a voter when it has caught up.
+* **A number is used once.** `Membership.next_id` only grows. So a peer can tell a member that it has not heard of yet
+  from one that was removed.
+* **A leader does not remove itself.** It hands over, and the next leader does it. A removed peer gets no more entries,
+  so no peer has its own removal in its log.
+* **No removal takes the majority away**: a majority of the voters that stay must have just answered a heartbeat.
+
+A peer may be behind, and so must not go by its own membership in two places. It votes if it is asked, also if it believes
+that it is a learner: the candidate may need this vote. And it listens to peers whose numbers are new to it: one of them
+may lead. It ignores only those whose removal it knows to be *committed*. Any other removal may still be truncated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from shardkv.raftlog import leadership
+from shardkv.raftlog.state import CoreState, Leader, Progress
+from shardkv.raftlog.types import (
+    MAX_VOTERS,
+    OPERATIONS_LEVEL,
+    LogId,
+    Member,
+    Membership,
+    PeerId,
+    ReplacementRefused,
+)
+
+NEEDS_UPGRADE = f"a group changes its members from level {OPERATIONS_LEVEL} on: run `shardkv upgrade` first"
+NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
+
+
+def needed_incarnation(state: CoreState, peer: PeerId) -> int | None:
+    """The lowest incarnation from which this peer takes messages of `peer`. None if it takes none."""
+    agreed = state.committed_membership
+    known = agreed.incarnation_of(peer)
+    if known is None:
+        return None if agreed.has_removed(peer) else 0
+    return state.membership.incarnation_of(peer) or known
+
+
+# --- a new member ----------------------------------------------------------------------------------------------------
+
+
+def add_learner(state: CoreState, leader: Leader, new: Member, time_ms: int, now: float) -> LogId | ReplacementRefused:
+    """Append a membership with this learner. Returns the position up to which its disk must recover.
+
+    If it is the learner already, the same membership is appended again, for a new disk. What an earlier disk has
+    acknowledged is before that entry, and so makes nobody a voter.
+    """
+    members = state.membership
+    if not leadership.may_change_membership(state, leader):
+        return NOT_NOW
+    if why := _against_adding(members, new):
+        return ReplacementRefused(why, later=False)
+    progress = leader.progress.get(new.id)
+    if progress is not None and progress.match and now - progress.heard < state.config.election_max_s:
+        return ReplacementRefused(f"peer {new.id} is running already")
+    return _change(state, leader, replace(members, learners=(new,)), time_ms, now)
+
+
+def _against_adding(members: Membership, new: Member) -> str:
+    if members.level < OPERATIONS_LEVEL:
+        return NEEDS_UPGRADE
+    if members.learners == (new,):
+        return ""
+    if members.is_voter(new.id):
+        return f"peer {new.id} is a voter already. If its disk is lost, use `shardkv peer replace`"
+    if members.learners:
+        return f"peer {members.learners[0].id} is still a learner: start it and wait until it votes, or remove it"
+    if len(members.voters) >= MAX_VOTERS:
+        return f"a group has at most {MAX_VOTERS} peers: remove one first"
+    if new.id != members.next_id:
+        return f"the next peer of this group has the number {members.next_id}, not {new.id}: no number is used twice"
+    return ""
+
+
+def promote(state: CoreState, leader: Leader, now: float) -> None:
+    """Make a learner that has caught up a voter. The leader has a majority and hears the learner, so it has a majority
+    afterwards too."""
+    members = state.membership
+    if not members.learners or members.level < OPERATIONS_LEVEL:
+        return
+    new, *others = members.learners
+    ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
+    if ready and leadership.may_change_membership(state, leader):
+        promoted = replace(members, voters=tuple(sorted((*members.voters, new))), learners=tuple(others))
+        if isinstance(_change(state, leader, promoted, 0, now), LogId):
+            state.mark("learner promoted")
+
+
+def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
+    """It has all that is committed. Under load that may never be so: then it is enough that it has reached the end of the
+    log as it was an election timeout ago (thesis, 4.2.1)."""
+    lately = now - state.config.election_max_s
+    goal, since = progress.goal
+    if progress.match < goal:
+        return False
+    progress.goal = state.log.last.index, now
+    near = progress.match >= state.commit or since >= lately
+    return near and progress.may_lead(lately) and progress.match >= state.log.membership_since
+
+
+# --- a member less ---------------------------------------------------------------------------------------------------
+
+
+def against_removing(members: Membership, peer: PeerId) -> str:
+    """Why this peer cannot be removed, whoever runs; "" if it can."""
+    if members.level < OPERATIONS_LEVEL:
+        return NEEDS_UPGRADE
+    if peer >= members.next_id:
+        return f"this group has never had a peer {peer}"
+    return f"peer {peer} is the only voter of its group: add another one first" if members.voting == (peer,) else ""
+
+
+def majority_lacking(state: CoreState, leader: Leader, peer: PeerId, context: int) -> str:
+    """Why the group would have no majority without `peer`; "" if it would. A voter counts if it has answered a heartbeat
+    after round `context`."""
+    staying = [voter for voter in state.membership.voting if voter != peer]
+    silent = [
+        voter
+        for voter in staying
+        if voter != state.me and not (leader.progress[voter].context > context and leader.progress[voter].counts)
+    ]
+    if 2 * len(silent) < len(staying):
+        return ""
+    return (
+        f"without peer {peer}, only {len(staying) - len(silent)} of {len(staying)} voters would work, which is no "
+        f"majority: first start or remove peer {', '.join(map(str, silent))}"
+    )
+
+
+def remove(state: CoreState, leader: Leader, peer: PeerId, time_ms: int, now: float) -> LogId | ReplacementRefused:
+    """Append a membership without another member. The caller has asked `against_removing` and `majority_lacking`."""
+    assert peer != state.me, "a leader hands over before it is removed"
+    members = state.membership
+    if not leadership.may_change_membership(state, leader):
+        return NOT_NOW
+    voters, learners = (tuple(m for m in some if m.id != peer) for some in (members.voters, members.learners))
+    outcome = _change(state, leader, replace(members, voters=voters, learners=learners), time_ms, now)
+    leadership.confirm_reads(state, leader)  # they may have waited only for this peer
+    return outcome
+
+
+def _change(
+    state: CoreState, leader: Leader, members: Membership, time_ms: int, now: float
+) -> LogId | ReplacementRefused:
+    (outcome,) = leadership.propose(state, leader, [leadership.membership_proposal(members, time_ms)], now)
+    return outcome if isinstance(outcome, LogId) else ReplacementRefused(f"not taken: {outcome.name.lower()}")

@@ -1,0 +1,180 @@
+"""Where the other peers of a group are, and the controllers: what the settings say, and what the peer has learned since.
+
+Addresses are not in the log: a group whose addresses have all changed could not elect a leader to change them. Instead a
+peer names its own address in each handshake. If it has no connection to a member, it tries the address that this member
+has named, and asks the other members. That is also how it finds out that it was removed.
+
+**The rule**: an address is replaced only if the peer does not answer there, and does at the new one. What is learned is kept
+in a file, with what the settings said then. If they say something else at the next start, the settings count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from shardkv.peer.members import GroupMembers, checked_address, members_at
+from shardkv.peer.settings import PeerSettings
+from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.net.address import address_text, parse_address
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.tcp_client import TcpTransport
+from shardkv.raftlog.state import CoreState
+from shardkv.raftlog.types import OPERATIONS_LEVEL
+
+FILE = "addresses"
+LOOK_S = 1.0
+"""How often a peer looks whether it misses a member."""
+
+
+class AddressBook:
+    """The addresses that one peer uses."""
+
+    def __init__(self, settings: PeerSettings) -> None:
+        self._settings = settings
+        self._file = settings.directory / FILE
+        self.peers = {peer: address_text(address) for peer, address in settings.peers.items()}
+        """Of its group, by number."""
+        self.controllers = settings.controllers
+        """For a peer of a shard group."""
+        with suppress(OSError, CodecError):  # all of it can be learned again
+            self._load(loads(self._file.read_bytes()))
+
+    def set_controllers(self, addresses: Sequence[str]) -> None:
+        """The controllers are here now."""
+        if addresses and tuple(addresses) != self.controllers:
+            self.controllers = tuple(addresses)
+            self._save()
+
+    def set_peer(self, peer: int, address: str) -> None:
+        """A peer of the group is here now."""
+        if self.peers.get(peer) != address:
+            self.peers[peer] = address
+            self._save()
+
+    def _load(self, stored: Any) -> None:
+        settings = self._settings
+        cluster, rows, given, controllers = array(stored, 4)
+        if cluster != settings.cluster:
+            return
+        for peer, was, address in (array(row, 3) for row in array(rows)):
+            if type(peer) is int and peer != settings.peer and was == settings.address_of(peer):
+                self.peers[peer] = checked_address(address)
+        if given == list(settings.controllers):
+            self.controllers = tuple(map(checked_address, array(controllers)))
+
+    def _save(self) -> None:
+        settings = self._settings
+        rows = [[peer, settings.address_of(peer), address] for peer, address in sorted(self.peers.items())]
+        with suppress(OSError):
+            beside = self._file.with_suffix(".new")
+            beside.write_bytes(dumps([settings.cluster, rows, list(settings.controllers), list(self.controllers)]))
+            beside.replace(self._file)
+
+
+class MemberWatch:
+    """Keeps the book and the connections of a Raft peer in line with its group. `hears(peer)` says whether that peer has a
+    connection to this one."""
+
+    def __init__(
+        self,
+        settings: PeerSettings,
+        book: AddressBook,
+        state: CoreState,
+        transport: TcpTransport,
+        rpc: RpcClient,
+        hears: Callable[[int], bool],
+    ) -> None:
+        self._settings = settings
+        self._book = book
+        self._state = state
+        self._transport = transport
+        self._rpc = rpc
+        self._hears = hears
+        self._named: dict[int, str] = {}
+        """The address that each peer has named in its last handshake."""
+        self._wake = trio.Event()
+        for peer in book.peers:
+            self._dial(peer)
+        self._follow_members()
+
+    def members(self) -> GroupMembers:
+        """What this peer tells others."""
+        state, members = self._state, self._state.committed_membership
+        known = sorted(self._book.peers.items())
+        addresses = {peer: at for peer, at in known if peer in members.peers or not members.voters}
+        reached = frozenset(peer for peer in addresses if peer == state.me or self._transport.reaches(peer))
+        return GroupMembers(state.me, state.commit, members, addresses, reached)
+
+    def controllers(self) -> tuple[str, ...]:
+        """For a peer of group 0: the addresses of its members. Until they change, those of the settings."""
+        state, book, settings = self._state, self._book, self._settings
+        members = state.committed_membership
+        as_given = {peer: settings.address_of(peer) for peer in settings.peers}
+        now = {peer: book.peers[peer] for peer in sorted(members.peers) if peer in book.peers}
+        return settings.controllers if state.me not in members.peers or now == as_given else tuple(now.values())
+
+    def on_hello(self, peer: int, address: str) -> None:
+        """A peer of the group has connected, and says where it listens."""
+        with suppress(CodecError):
+            self._named[peer] = checked_address(address)
+            if peer not in self._book.peers:
+                self._use(peer, address)  # at once: it may wait for a vote
+            elif address != self._book.peers[peer]:
+                self._wake.set()
+
+    async def run(self) -> None:
+        """Run until this peer finds that it was removed."""
+        while True:
+            with trio.move_on_after(LOOK_S):
+                await self._wake.wait()
+            self._wake = trio.Event()
+            self._follow_members()
+            if await self._look():
+                return
+
+    def _follow_members(self) -> None:
+        """Call removed peers no more."""
+        for peer in self._book.peers:
+            if self._state.committed_membership.has_removed(peer):
+                self._transport.forget(peer)
+
+    async def _look(self) -> bool:
+        """Look for the members that this peer misses. Returns whether it was removed."""
+        state, book = self._state, self._book
+        agreed = state.committed_membership
+        others = sorted(peer for peer in {*book.peers, *state.peers()} - {state.me} if not agreed.has_removed(peer))
+        missed = [peer for peer in others if not self._transport.reaches(peer)]
+        answers: list[GroupMembers] = []
+        may_have_changed = state.membership.level >= OPERATIONS_LEVEL or not state.membership.voters
+        if may_have_changed and (missed or not all(map(self._hears, others))):
+            known = [book.peers[peer] for peer in others if peer in book.peers]
+            answers = list((await members_at(self._rpc, self._settings.gid, known)).values())
+        if any(answer.membership.has_removed(state.me) for answer in answers):
+            return True
+        for peer in sorted({*missed, *(peer for one in answers for peer in one.reached - book.peers.keys())}):
+            told = [one.addresses[peer] for one in answers if peer in one.reached]
+            await self._try(peer, [*([self._named[peer]] if peer in self._named else []), *told])
+        return False
+
+    async def _try(self, peer: int, addresses: Sequence[str]) -> None:
+        """Use the first of these addresses at which the peer answers, unless it does at the one in the book."""
+        present = [self._book.peers[peer]] if peer in self._book.peers else []
+        if set(addresses) <= set(present) or self._state.committed_membership.has_removed(peer):
+            return
+        answers = await members_at(self._rpc, self._settings.gid, [*present, *addresses])
+        for address in (*present, *addresses):
+            if address in answers and answers[address].peer == peer:
+                self._use(peer, address)
+                return
+
+    def _use(self, peer: int, address: str) -> None:
+        self._book.set_peer(peer, address)
+        self._dial(peer)
+
+    def _dial(self, peer: int) -> None:
+        address = self._book.peers[peer]
+        self._transport.set_address(peer, parse_address(self._settings.routes.get(address, address)))

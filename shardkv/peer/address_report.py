@@ -1,0 +1,102 @@
+"""What a peer of a shard group and the controllers tell each other about addresses.
+
+Clients learn from the controllers where a group is, and from any peer where the controllers are. So each peer reports its
+own address, and a leader which peers were removed. In turn each peer keeps asking where the controllers are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from shardkv.client.controller_caller import ControllerCaller
+from shardkv.client.router import MEMBERS, REPORT
+from shardkv.errors import Refused, Unavailable
+from shardkv.peer.members import ANSWER_S
+from shardkv.peer.replica import Replica
+from shardkv.peer.shard_check import compare_shards
+from shardkv.places import peer_name
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.base import CallFailed, Request
+from shardkv.raftlog.types import OPERATIONS_LEVEL
+from shardkv.replies import code_in, controllers_in, reply_array
+
+REPORT_AGAIN_S = 10.0
+"""If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report
+this often: a removed peer that starts again reports its address, too."""
+LOOK_S = 1.0
+"""How often a leader looks whether it has something new to report."""
+FOLLOW_S = 2.0
+"""How often a peer asks where the controllers are."""
+
+
+class AddressReport:
+    """The `Service` of a peer of a shard group."""
+
+    needs: Mapping[int, Role] = {}
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+
+    def on_request(self, request: Request) -> bool:
+        """It answers no requests."""
+        return False
+
+    async def run(self) -> None:
+        """Run until the peer ends."""
+        if self._replica.controllers():
+            async with trio.open_nursery() as nursery:
+                for task in (self._report_itself, self._report_members, self._follow):
+                    nursery.start_soon(task, self._replica.to_controllers)
+
+    async def _report_itself(self, controllers: ControllerCaller) -> None:
+        """Once: the address may have changed since the last start. (Names never change.) Raises `FormatMismatch` if the
+        controllers have another number of shards."""
+        settings = self._replica.settings
+        names = {settings.name: settings.address_of(settings.peer)}
+        while True:
+            try:
+                await controllers.call(REPORT, [settings.gid, names], deadline_s=None)
+                break
+            except Refused:  # they have another token; their log says so
+                await trio.sleep(REPORT_AGAIN_S)
+        await compare_shards(controllers, settings.shards)
+
+    async def _report_members(self, controllers: ControllerCaller) -> None:
+        told, again_at = None, 0.0
+        while True:
+            await trio.sleep(LOOK_S)
+            report = self._members()
+            if report is not None and (report != told or trio.current_time() >= again_at):
+                with suppress(Refused, Unavailable):
+                    if code_in(await controllers.call(MEMBERS, report, deadline_s=REPORT_AGAIN_S)) is Code.OK:
+                        told, again_at = report, trio.current_time() + REPORT_AGAIN_S
+
+    def _members(self) -> list[Any] | None:
+        """The arguments of MEMBERS, if this peer leads a group that has removed a member."""
+        gid, found = self._replica.settings.gid, self._replica.members()
+        if found is None or not self._replica.node.is_leader() or found.membership.level < OPERATIONS_LEVEL:
+            return None
+        members = found.membership
+        names = {peer_name(gid, peer): found.addresses[peer] for peer in sorted(found.reached)}
+        return [gid, names, sorted(members.peers), members.next_id] if len(members.peers) < members.next_id else None
+
+    async def _follow(self, controllers: ControllerCaller) -> None:
+        """The peer's other calls keep `likely_leader` up to date. While the controllers are silent, the caller asks the other
+        peers of the group."""
+        replica = self._replica
+        while True:
+            await trio.sleep(FOLLOW_S)
+            if replica.level.committed() < OPERATIONS_LEVEL:
+                continue
+            with suppress(CallFailed, CodecError):
+                at = controllers.likely_leader
+                reply = await replica.rpc.call(at, Method.PEER_INFO, [], gid=0, timeout_s=ANSWER_S)
+                told = controllers_in(reply_array(reply))
+                replica.book.set_controllers(told)
+                controllers.know(told)

@@ -1,0 +1,143 @@
+"""The calls about the members of a group: who they are and where, one more, one less.
+
+Both sides are here: what a peer answers, and how others ask. docs/protocol.md has the calls, and
+`shardkv.raftlog.member_rules` the rules.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from random import SystemRandom
+from typing import Any
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.errors import Refused, Unavailable
+from shardkv.peer.settings import PeerSettings
+from shardkv.protocol import Code, Method, checked_int
+from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
+from shardkv.raftlog.member_rules import NEEDS_UPGRADE
+from shardkv.raftlog.net.address import address_text, parse_address
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.types import LogId, Membership
+from shardkv.replies import code_in, reason_in, reply_array
+from shardkv.store.engine import CannotOpen
+
+ANSWER_S = 1.0
+"""How long a peer may take to tell the members."""
+ATTEMPT_S = 4.0
+"""How long a leader may take for a change, before the others are asked too."""
+ADMIT_S = 30.0
+"""How long a new peer waits for its group."""
+
+
+@dataclass(frozen=True)
+class GroupMembers:
+    """The members of a group as one of its peers knows them: the reply to PEER_MEMBERS."""
+
+    peer: int
+    """Who has told them."""
+    commit: int
+    """Its commit index. Of two answers, the one with the higher index is newer."""
+    membership: Membership
+    """The one at that index. It has no members if the peer has no log yet."""
+    addresses: Mapping[int, str]
+    """Of the members, as far as the peer knows them."""
+    reached: frozenset[int]
+    """The members to which the peer has a connection, and itself. Their addresses are right."""
+
+    def encode(self) -> list[Any]:
+        """The fields of the reply."""
+        addresses = [[peer, address, peer in self.reached] for peer, address in sorted(self.addresses.items())]
+        return [self.peer, self.commit, pack_membership(self.membership), addresses]
+
+
+def decode_members(fields: Any) -> GroupMembers:
+    """The inverse of `GroupMembers.encode`. Raises `CodecError`."""
+    peer, commit, membership, rows = array(fields, 4)
+    addresses, reached = {}, set()
+    for number, address, connected in (array(row, 3) for row in array(rows)):
+        addresses[checked_int(number, 0, MAX_INT, "a peer")] = checked_address(address)
+        reached |= {number} if connected is True else set()
+    numbers = checked_int(peer, 0, MAX_INT, "a peer"), checked_int(commit, 0, MAX_INT, "an index")
+    return GroupMembers(*numbers, unpack_membership(membership), addresses, frozenset(reached))
+
+
+def checked_address(value: Any) -> str:
+    """`value` as `host:port`. Raises `CodecError`."""
+    if type(value) is not str:
+        raise CodecError("an address is a text")
+    try:
+        parse_address(value)
+    except ValueError as error:
+        raise CodecError(str(error)) from error
+    return value
+
+
+async def members_at(rpc: RpcClient, gid: int, addresses: Iterable[str]) -> dict[str, GroupMembers]:
+    """What the peers of a group at these addresses say, all asked at once. Those that are silent are left out. So are a
+    kvsrv and peers before version 0.4.0."""
+    found: dict[str, GroupMembers] = {}
+
+    async def ask(address: str) -> None:
+        with suppress(CallFailed, CodecError):
+            reply = reply_array(await rpc.call(address, Method.PEER_MEMBERS, [], gid=gid, timeout_s=ANSWER_S))
+            if code_in(reply) is Code.OK:
+                found[address] = decode_members(reply[1:])
+
+    async with trio.open_nursery() as nursery:
+        for address in dict.fromkeys(addresses):
+            nursery.start_soon(ask, address)
+    return found
+
+
+async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupMembers | None:
+    """The present members of a group and their addresses, from the peers at `seeds` and all that these name. It needs no
+    leader. None if no peer tells them. The result has `reached` those that have answered, with the addresses at which
+    they did. A learner that has never run may have no address."""
+    answers: dict[str, GroupMembers] = {}
+    asked: set[str] = set()
+    new = list(seeds)
+    while new:
+        asked.update(new)
+        answers |= await members_at(rpc, gid, new)
+        new = sorted({address for one in answers.values() for address in one.addresses.values()} - asked)
+    told = sorted((one for one in answers.values() if one.membership.voters), key=lambda one: one.commit)
+    if not told:
+        return None
+    addresses = {peer: address for one in told for peer, address in one.addresses.items()}
+    answered = {one.peer: address for address, one in answers.items()}
+    answered |= {one.peer: address for address, one in answers.items() if one.addresses.get(one.peer) == address}
+    newest = told[-1]
+    members = newest.membership.peers
+    addresses = {peer: address for peer, address in sorted((addresses | answered).items()) if peer in members}
+    return GroupMembers(newest.peer, newest.commit, newest.membership, addresses, frozenset(answered.keys() & members))
+
+
+async def change_members(
+    rpc: RpcClient, gid: int, addresses: Sequence[str], method: Method, args: list[int], deadline_s: float
+) -> LogId:
+    """Call PEER_ADD or PEER_REMOVE at the group's leader, until it is committed. Returns its position. Raises `Refused`,
+    and `Unavailable` at the deadline; then the change may still happen."""
+    caller = GroupCaller(rpc, gid, addresses, rng=SystemRandom())
+    reply = await caller.call(method, args, deadline_s=deadline_s, late_s=ATTEMPT_S)
+    if code_in(reply) is Code.OK:
+        with suppress(CodecError):
+            return unpack_log_id(array(reply, 2)[1])
+    raise Refused(NEEDS_UPGRADE if "unknown method" in reason_in(reply) else reason_in(reply))
+
+
+async def admit_first_disk(settings: PeerSettings) -> LogId:
+    """For `serve --new` of a peer that was added: the position up to which its new disk must recover. Raises `CannotOpen`
+    unless the peer is still a learner. A voter whose disk is lost must not come back like this."""
+    seeds = [address_text(address) for peer, address in settings.peers.items() if peer != settings.peer]
+    try:
+        async with TcpRpcClient(settings.cluster, settings.routes, settings.secret) as rpc:
+            args = [settings.peer, settings.incarnation]
+            return await change_members(rpc, settings.gid, seeds, Method.PEER_ADD, args, ADMIT_S)
+    except (Refused, Unavailable, ValueError) as error:
+        raise CannotOpen(f"its group has not agreed to a new disk: {error}") from error
