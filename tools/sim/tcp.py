@@ -159,6 +159,7 @@ class TcpNetwork(SimNetwork):
         self.wire = wire
         wire._trace.log = lambda *event: self.on_event(*event)
         wire.net.reaches = lambda source, target: self.reaches(source.name, target.name)  # type: ignore[method-assign]
+        wire.net._failures_yield = False  # or the seeds of `shardkv simulate` would play differently
         wire.net._between = self._between  # type: ignore[method-assign]
 
     def _between(self, source: Host, target: Host) -> LinkConditions:

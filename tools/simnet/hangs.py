@@ -32,6 +32,7 @@ def waiting(root: Task) -> list[str]:
     are counted, and so are the tasks that shardkv's peers and clients have started."""
     counts = Counter(_places(root, ours=False))
     ours = counts.pop("", 0)
+    counts = counts or Counter([place(root)])
     lines = [line if count == 1 else f"{line} ({count} tasks)" for line, count in counts.items()]
     return [*lines, f"tasks of shardkv itself: {ours}"] if ours else lines
 

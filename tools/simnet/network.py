@@ -69,6 +69,8 @@ class Network:
         self._addresses: dict[str, Host] = {}
         self._blocked = CutLinks()
         self._busy_until: dict[Link, float] = {}
+        self._failures_yield = True
+        """A call on one of Trio's sockets that fails at once lets other tasks run, as with a real socket."""
 
     # --- cuts ------------------------------------------------------------------------------------------------------
 

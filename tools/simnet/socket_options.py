@@ -37,7 +37,7 @@ DEFAULTS = {
 def stored_option(level: int, name: int, value: Any, length: int | None) -> int:
     """What `setsockopt` keeps. Raises what it raises."""
     if (value is None) == (length is None):
-        raise TypeError("setsockopt() takes a value, or None and a length")
+        raise TypeError("invalid value for argument 'value': setsockopt() takes a value, or None and a length")
     option, data = (level, name), struct.pack("i", value) if isinstance(value, int) else bytes(value or b"")
     if len(data) < (8 if option == LINGER else 4):
         if option == LINGER or option in SWITCHES or option in DEFAULTS:

@@ -493,6 +493,30 @@ class Socket(RealSocket):
         return len(data), [], told, source
 
 
+class _PairEnd(End):
+    """One side of a socket pair. There is no network in between: the other side knows everything at once."""
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """See `End`."""
+        if self._other.closed or self._other._reads_no_more:
+            fail(errno.EPIPE)
+        return super().send(data)
+
+    @property
+    def writable(self) -> bool:
+        """See `End`."""
+        return super().writable or self._other.closed
+
+    def was_read(self, size: int) -> None:
+        """See `End`."""
+        self.unread -= size
+        self._has_room()
+
+    def _transmit(self, packet: bytes) -> None:
+        self._other.take(packet)
+        self._other._has_room()
+
+
 def socket_pair(family: int | None = None, type: int = socket.SOCK_STREAM, proto: int = 0) -> tuple[Socket, Socket]:
     """`socket.socketpair`: two connected TCP or UDP sockets of one host."""
     one, two = Socket(type=type), Socket(type=type)
@@ -503,7 +527,7 @@ def socket_pair(family: int | None = None, type: int = socket.SOCK_STREAM, proto
         two.connect(one.getsockname())
         return one, two
     host = this_host()
-    ends = [End(host, ("127.0.0.1", host._free_tcp_port()), ("127.0.0.1", 0), sock.options) for sock in (one, two)]
+    ends = [_PairEnd(host, ("127.0.0.1", host._free_tcp_port()), ("127.0.0.1", 0), sock.options) for sock in (one, two)]
     for sock, end, other in ((one, ends[0], ends[1]), (two, ends[1], ends[0])):
         end.remote, end.peer, end.connected = other.local, other, True
         sock.waits = end
@@ -595,6 +619,10 @@ class TrioSocket(trio.socket.SocketType):
             found = act(*args)
         except BlockingIOError:
             pass
+        except Exception:  # tidy: it is raised again
+            if self._sock.host._net._failures_yield:
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            raise
         else:
             await trio.lowlevel.cancel_shielded_checkpoint()
             return found

@@ -332,3 +332,52 @@ def test_a_pair_of_sockets(run: Run) -> None:
         two.close()
 
     run(main)
+
+
+@pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
+def test_a_pair_keeps_the_order_and_the_borders_of_its_kind(run: Run, kind: int) -> None:
+    async def main() -> None:
+        one, two = trio.socket.socketpair(type=kind)
+        with one, two:
+            parts = [b"%d" % number for number in range(9)]
+            for part in parts:
+                await one.send(part)
+            wanted = parts if kind == socket.SOCK_DGRAM else [b"".join(parts)]
+            assert [await two.recv(100) for _ in wanted] == wanted
+
+    run(main)
+
+
+def test_a_pair_knows_everything_at_once(run: Run) -> None:
+    async def main() -> None:
+        one, two = socket.socketpair()
+        with one, two:
+            one.sendall(b"wake up")
+            assert two.recv(10) == b"wake up"
+            two.close()
+            with pytest.raises(BrokenPipeError):
+                one.send(b"again")
+
+    run(main)
+
+
+def test_a_call_that_fails_at_once_lets_other_tasks_run(run: Run) -> None:
+    async def main() -> None:
+        with trio.socket.socket() as sock, trio.testing.assert_checkpoints(), pytest.raises(BrokenPipeError):
+            await sock.send(b"not connected")
+
+    run(main)
+
+
+def test_one_connection_more_than_the_backlog_may_wait(run: Run) -> None:
+    async def main() -> None:
+        with trio.socket.socket() as listener, trio.socket.socket() as one, trio.socket.socket() as two:
+            await listener.bind(("127.0.0.1", 0))
+            listener.listen(1)
+            for sock in (one, two):
+                await sock.connect(listener.getsockname())
+            with trio.socket.socket() as third, trio.move_on_after(0.05) as scope:
+                await third.connect(listener.getsockname())
+            assert scope.cancelled_caught
+
+    run(main)
