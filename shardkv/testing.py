@@ -18,7 +18,7 @@ In a simulated network:
     LinkConditions     latency, bandwidth and loss; `world.net`, a `Network`, has them for all links, and cuts links
     HostCrashed, NotSimulated    the errors
 
-In a simulated cluster, a `SimWorld`:
+In a simulated cluster, a `SimWorld` (the functions also work in a `World`):
 
     start_cluster      a cluster with the key/value service, for tests of client code; returns a `SimCluster`
     start_group        a group of peers that run your own state machine; returns a `SimGroup`, with `GroupClient`s

@@ -6,9 +6,9 @@ are probed every ten seconds, and a task on each that sleeps a second at a time.
 
 from __future__ import annotations
 
+import resource
 import socket
 from collections.abc import Awaitable, Callable
-from time import process_time
 
 import httpx
 import trio
@@ -17,10 +17,10 @@ from shardkv.tools.simnet import World
 from tests.tools.simnet.test_programs import answer, web
 
 
-class Real:
-    """A world replaces clocks in modules. A class keeps the real one."""
-
-    clock = staticmethod(process_time)
+def processor_s() -> float:
+    """In a world, the clocks of the module `time` are virtual."""
+    used = resource.getrusage(resource.RUSAGE_SELF)
+    return used.ru_utime + used.ru_stime
 
 
 REQUESTS = 3000
@@ -34,10 +34,10 @@ async def requests(world: World) -> None:
     for name, path in (("h11", "/"), ("hypercorn", "/slow?s=0")):
         async with httpx.AsyncClient(base_url=f"http://{name}:8000") as client:
             await client.get(path)
-            began = Real.clock()
+            began = processor_s()
             for _ in range(REQUESTS):
                 await client.get(path)
-            print(f"httpx and {name}: {REQUESTS / (Real.clock() - began):,.0f} requests per second")
+            print(f"httpx and {name}: {REQUESTS / (processor_s() - began):,.0f} requests per second")
 
 
 async def idle(world: World) -> None:
@@ -56,9 +56,9 @@ async def idle(world: World) -> None:
         streams.append(await trio.open_tcp_stream(f"host-{number}", 7))
         streams[-1].setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         streams[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
-    began = Real.clock()
+    began = processor_s()
     await trio.sleep(IDLE_S)
-    print(f"an idle world: {IDLE_S / (Real.clock() - began):,.0f} virtual seconds per second")
+    print(f"an idle world: {IDLE_S / (processor_s() - began):,.0f} virtual seconds per second")
 
 
 def main() -> None:
@@ -67,10 +67,10 @@ def main() -> None:
     for one in measured:
         world = World()
         world.run(one, world)
-    began = Real.clock()
+    began = processor_s()
     for seed in range(50):
         World(seed).run(trio.sleep, 0)
-    print(f"an empty world: {(Real.clock() - began) / 50 * 1000:.1f} ms")
+    print(f"an empty world: {(processor_s() - began) / 50 * 1000:.1f} ms")
 
 
 if __name__ == "__main__":

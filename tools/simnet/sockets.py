@@ -445,7 +445,7 @@ class Socket(RealSocket):
 
     def _receive(self, most: int, flags: int) -> tuple[bytes, Any, int]:
         """The data, who sent it, and how long it was before it was cut off."""
-        if most < 0:
+        if operator.index(most) < 0:
             raise ValueError("negative buffersize in recv")
         port, peek = self.waits, bool(flags and flags & socket.MSG_PEEK)
         if flags and self._timeout == 0.0:

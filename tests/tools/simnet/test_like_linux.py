@@ -84,7 +84,7 @@ class Program:
             *[("recv", size, flags)] * 4,
             ("sendmsg", [data, b"!"]),
             ("sendall", data),
-            ("recv", rng.choice((0, -1))),
+            ("recv", rng.choice((0, -1, 1.5))),
             ("recv_into", bytearray(size), rng.choice((0, 1, 2000))),
             ("recvfrom", size, flags),
             ("recvmsg", size),
