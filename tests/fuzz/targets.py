@@ -70,7 +70,7 @@ from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.backup import frames
+from shardkv.tools.backup import frames as file_frames
 from shardkv.tools.checker.history import BadHistory, Op, to_line
 from shardkv.tools.checker.history_file import read_any
 from shardkv.tools.checker.linearizability import VersionedModel
@@ -265,7 +265,7 @@ def _history(data: bytes) -> None:
 
 def _export(data: bytes) -> None:
     """With checksums that always fit: no fuzzer finds those."""
-    with patch.object(frames, "_crc", lambda offset, head, body: b"\0\0\0\0"):
+    with patch.object(file_frames, "_crc", lambda offset, head, body: b"\0\0\0\0"):
         for _ in export.ExportReader(BytesIO(data), "it").records():
             pass
 
@@ -333,7 +333,7 @@ def _settings_examples() -> list[bytes]:
 
 def _export_example() -> bytes:
     file = BytesIO()
-    with patch.object(frames, "_crc", lambda offset, head, body: b"\0\0\0\0"):
+    with patch.object(file_frames, "_crc", lambda offset, head, body: b"\0\0\0\0"):
         writer = export.ExportWriter(file, [Stamp("state", bytes(16), 1, 0, 5)])
         writer.begin("state", "rows")
         writer.row(b"key", b"value")
