@@ -21,6 +21,14 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
     WITHDRAW [name]                                    []       refuse a token from now on
     UPGRADE  [request, level]                          [num]    raise the level of the controllers, then of all groups
                                                                 of configuration `num`. It waits its turn like a change
+    STANDING see `shardkv.peer.standing`
+    REBUILD  [request, peers, [lost gid ...]]          [num]    `shardkv.ctrler.rebuild`
+    REPAIRS  []                                        [[[kind, after, num, [gid ...], text] ...], [retired gid ...]]
+    RETIRE   [[gid ...], [[shard, num] ...]]           []       `shardkv.ctrler.recovery`, like the next two
+    RECOVER  [request, [gid ...], peers, highest, [[shard, gid] ...], text]    [num]    see `RecoveryOrder`
+    PASS_ON  [gid, command]                            the group's reply
+
+`peers` is [[gid, {peer name: address}] ...].
 
 In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there},
 `steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait.
@@ -33,6 +41,7 @@ time, the change is dropped.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from enum import IntEnum, StrEnum
 from random import Random, SystemRandom
 from typing import Any, NamedTuple
@@ -43,15 +52,16 @@ from shardkv.client.router import MEMBERS as MEMBERS_METHOD
 from shardkv.client.router import QUERY as QUERY_METHOD
 from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
 from shardkv.client.router import REPORT as REPORT_METHOD
+from shardkv.client.router import STANDING as STANDING_METHOD
 from shardkv.client.router import TOKENS as TOKENS_METHOD
-from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_SERVERS, ShardConfig
+from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, ShardConfig
 from shardkv.errors import Maybe, NoKey, Refused
 from shardkv.peer.tokens import Grant, grants_of
 from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import Reply, decode_reply, number_of, reason_of
+from shardkv.replies import Reply, decode_reply, level_in, number_of, reason_of
 
 REQUEST_BYTES = 16
 """The length of a request id."""
@@ -82,6 +92,12 @@ class Control(IntEnum):
     WITHDRAW = 45
     UPGRADE = 46
     MEMBERS = MEMBERS_METHOD
+    STANDING = STANDING_METHOD
+    REBUILD = 55
+    REPAIRS = 56
+    RETIRE = 57
+    RECOVER = 58
+    PASS_ON = 59
 
 
 class RequestState(StrEnum):
@@ -114,7 +130,8 @@ _ABOUT_THE_PEER = (
 """These calls need the same role in group 0 as in other groups."""
 
 NEEDS: dict[int, Role] = {
-    **dict.fromkeys((Control.QUERY, Control.STATUS, Control.HISTORY, Control.REQUEST), Role.READ),
+    **dict.fromkeys((Control.QUERY, Control.STATUS, Control.HISTORY, Control.REQUEST, Control.REPAIRS), Role.READ),
+    Control.STANDING: Role.PEER,
     Control.REPORT: Role.PEER,
     Control.MEMBERS: Role.PEER,
     # The records of the controllers contain the verifiers of tokens. So a new method is closed here by default.
@@ -122,7 +139,9 @@ NEEDS: dict[int, Role] = {
 }
 """The role that a caller needs for these calls in group 0. For all other calls see `shardkv.protocol.NEEDS`."""
 
-CHANGES = frozenset((Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE, Control.UPGRADE))
+CHANGES = frozenset(
+    (Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE, Control.UPGRADE, Control.REBUILD, Control.RECOVER)
+)
 
 
 def checked_request(value: Any) -> bytes:
@@ -169,6 +188,65 @@ def checked_names(value: Any) -> dict[str, str]:
     return value
 
 
+Addresses = Mapping[int, Mapping[str, str]]
+"""{gid: {peer name: address}}."""
+
+TEXT_MAX = 2000
+"""The most characters of what the history says about a repair."""
+
+
+class Repair(NamedTuple):
+    """A change of the `kind` "rebuild" or "recovery". It leads from configuration `after` to `num`, without the groups that
+    are `lost`. `text` says what was done, for people."""
+
+    kind: str
+    after: int
+    num: int
+    lost: tuple[int, ...]
+    text: str
+
+
+class RecoveryOrder(NamedTuple):
+    """What an operator asks of a recovery. The shards of the `lost` groups go to `new_groups`, or without any to the other
+    members. `highest` is the highest number of a change in the old copies. `held` is {shard: group} for each shard whose
+    last copy is at a member already."""
+
+    lost: Sequence[int]
+    new_groups: Addresses
+    highest: int
+    held: Mapping[int, int]
+    text: str
+
+
+def _checked_text(value: Any) -> str:
+    if type(value) is not str or len(value) > 2 * TEXT_MAX or not value.isprintable():
+        raise CodecError(f"not a line of text: {shown(value)}")
+    return value
+
+
+def checked_repair(value: Any) -> Repair:
+    """`value` as a `Repair`."""
+    kind, after, num, lost, text = array(value, 5)
+    numbers = (checked_int(number, 0, MAX_NUM, "a number") for number in (after, num))
+    return Repair(
+        _checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), _checked_text(text)
+    )
+
+
+def checked_peers(value: Any) -> dict[int, dict[str, str]]:
+    """`value` as `Addresses`. It may be empty."""
+    pairs = (array(pair, 2) for pair in array(value))
+    return {checked_gid(gid): checked_names(names) for gid, names in pairs}
+
+
+def checked_order(value: Any) -> RecoveryOrder:
+    """`value`, the arguments of RECOVER after the request, as a `RecoveryOrder`."""
+    lost, peers, highest, held, text = array(value, 5)
+    owners = {checked_shard(shard): checked_gid(gid) for shard, gid in (array(pair, 2) for pair in array(held))}
+    number = checked_int(highest, 0, MAX_NUM, "a number")
+    return RecoveryOrder(checked_gids(lost), checked_peers(peers), number, owners, _checked_text(text)[:TEXT_MAX])
+
+
 def check_change(method: int, args: list[Any]) -> None:
     """Check the arguments of a change before it is queued."""
     match method:
@@ -185,6 +263,14 @@ def check_change(method: int, args: list[Any]) -> None:
         case Control.UPGRADE:
             request, level = array(args, 2)
             checked_level(level)
+        case Control.REBUILD:
+            request, peers, gids = array(args, 3)
+            checked_peers(peers)
+            for gid in array(gids):
+                checked_gid(gid)
+        case Control.RECOVER:
+            request = array(args, 6)[0]
+            checked_order(args[1:])
         case _:
             raise CodecError(f"method {method!r:.40} is not a change")
     checked_request(request)
@@ -409,6 +495,62 @@ async def upgrade(client: ControllerClient, level: int, deadline_s: float | None
     """Raise the cluster's level (`shardkv.ctrler.upgrade`). The caller must have seen that all peers offer it. Raises
     `Refused`, `Maybe` and `Unavailable`; it may be repeated after each."""
     await client._call(Control.UPGRADE, [client.request_id(), level], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
+
+
+async def rebuild(
+    client: ControllerClient, groups: Addresses, lost: Sequence[int], deadline_s: float | None = CHANGE_DEADLINE_S
+) -> int:
+    """Let empty controllers make their configuration from these groups, and from others that they learn of. Returns its
+    number. Raises `Refused`, `Maybe` and `Unavailable`; it may be repeated after each."""
+    args = [client.request_id(), _peers(groups), sorted(lost)]
+    return number_of(await client._call(Control.REBUILD, args, 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
+
+
+async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
+    """The rebuilds and recoveries that were posted, the oldest first, and the groups that are retired."""
+    reply = decode_reply(await client._group.call(Control.REPAIRS, [], deadline_s=deadline_s), 2)
+    if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release have none
+        return [], set()
+    if reply.code is not Code.OK:
+        raise Refused(reason_of(reply))
+    return [checked_repair(row) for row in array(reply.fields[0])], set(map(checked_gid, array(reply.fields[1])))
+
+
+async def retire(client: ControllerClient, gids: Sequence[int], arrived: Sequence[tuple[int, int]]) -> None:
+    """Give up groups for ever (`shardkv.ctrler.recovery`). Raises `Refused` and `Unavailable`, and may be repeated."""
+    await client._call(Control.RETIRE, [list(gids), [list(move) for move in arrived]], 0, DEADLINE_S)
+
+
+async def recover(client: ControllerClient, order: RecoveryOrder) -> int:
+    """Ask for a recovery, and wait until it has ended. Returns the number of its configuration. Raises `Refused`."""
+    held = [list(item) for item in sorted(order.held.items())]
+    args = [client.request_id(), list(order.lost), _peers(order.new_groups), order.highest, held, order.text]
+    return number_of(await client._call(Control.RECOVER, args, 1, None, CHANGE_ATTEMPT_S, CHANGE_RESEND_S))
+
+
+async def pass_on(
+    client: ControllerClient, gid: int, command: bytes, deadline_s: float | None, attempt_s: float
+) -> list[Any]:
+    """A group's reply to a command of a recovery. Raises `Unavailable`."""
+    return await client._group.call(Control.PASS_ON, [gid, command], deadline_s=deadline_s, attempt_s=attempt_s)
+
+
+async def cluster_level(client: ControllerClient) -> int:
+    """The cluster's level. Raises `Unavailable`."""
+    return level_in(await client._group.call(Method.PEER_INFO, [], deadline_s=DEADLINE_S))
+
+
+async def cluster_id(client: ControllerClient) -> bytes:
+    """The cluster's id. Raises `Unavailable` and `CodecError`."""
+    match await client._group.call(Method.PEER_INFO, [], deadline_s=DEADLINE_S):
+        case [Code.OK, {"cluster": str(text)}]:
+            with suppress(ValueError):
+                return bytes.fromhex(text)
+    raise CodecError("a controller does not name its cluster")
+
+
+def _peers(groups: Addresses) -> list[list[Any]]:
+    return [[gid, dict(names)] for gid, names in sorted(groups.items())]
 
 
 def _listed(groups: Mapping[int, Sequence[str]]) -> list[list[Any]]:

@@ -12,6 +12,7 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
     addresses/<gid>   [2, {peer name: address}, cluster id]          where the peers of a group listen. Ignored if the
                                                                      cluster id is another one: this is a restored copy
     tokens            [2, [[name, verifier, role, made_ms] ...]]     the cluster's tokens for programs (`shardkv.peer.tokens`)
+    repairs           see `shardkv.ctrler.repairs`
 
 * The shards in `next` are those that their target groups may already serve. A shard is added before the first INSTALL
   is sent for it. `cancelled` is a `Cancel`. Both only grow, and no shard is added after the change was cancelled.
@@ -124,7 +125,8 @@ class Cleanup(NamedTuple):
     tasks: frozenset[CleanupTask]
 
 
-def _unpack(value: bytes, fields: int) -> list[Any]:
+def unpack_record(value: bytes, fields: int) -> list[Any]:
+    """The fields of a record after its format. Raises `CodecError`."""
     row = array(loads(value))
     if row[:1] != [FORMAT]:
         raise CodecError(f"a record has format {(row or [None])[0]!r:.20}; this program knows format {FORMAT}")
@@ -146,7 +148,7 @@ def pack_change(change: Change) -> bytes:
 
 def unpack_change(value: bytes) -> Change:
     """The inverse of `pack_change`. Raises `CodecError`, like all functions here that decode."""
-    text, request, nonce, time_ms, installs, cancelled = _unpack(value, 6)
+    text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)
     shards = frozenset(checked_shard(shard) for shard in array(installs))
     return Change(
         _config(text), request, nonce, time_ms, shards, Cancel(checked_int(cancelled, 0, max(Cancel), "a cancel"))
@@ -160,7 +162,7 @@ def pack_config(config: ShardConfig) -> bytes:
 
 def unpack_config(value: bytes) -> ShardConfig:
     """The inverse of `pack_config`."""
-    return _config(_unpack(value, 1)[0])
+    return _config(unpack_record(value, 1)[0])
 
 
 def pack_past(past: PastConfig) -> bytes:
@@ -170,7 +172,7 @@ def pack_past(past: PastConfig) -> bytes:
 
 def unpack_past(value: bytes) -> PastConfig:
     """The inverse of `pack_past`."""
-    text, request, time_ms, end_ms = _unpack(value, 4)
+    text, request, time_ms, end_ms = unpack_record(value, 4)
     return PastConfig(_config(text), request, time_ms, end_ms)
 
 
@@ -182,8 +184,8 @@ def pack_outcome(outcome: ChangeOutcome) -> bytes:
 def unpack_outcome(value: bytes) -> ChangeOutcome:
     """The inverse of `pack_outcome`."""
     if len(array(loads(value))) == 2:
-        return ChangeOutcome(checked_int(_unpack(value, 1)[0], 0, MAX_NUM, "a number"))
-    num, why = _unpack(value, 2)
+        return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_NUM, "a number"))
+    num, why = unpack_record(value, 2)
     if type(num) is not int or type(why) is not str:
         raise CodecError(f"not the outcome of a request: {num!r:.40}, {why!r:.60}")
     return ChangeOutcome(num, why)
@@ -196,7 +198,7 @@ def pack_cleanup(cleanup: Cleanup) -> bytes:
 
 def unpack_cleanup(value: bytes) -> Cleanup:
     """The inverse of `pack_cleanup`."""
-    num, rows = _unpack(value, 2)
+    num, rows = unpack_record(value, 2)
     tasks = set()
     for row in array(rows):
         gid, shard, of, keep = array(row, 4)
@@ -213,7 +215,7 @@ def pack_grants(grants: Iterable[Grant]) -> bytes:
 
 def unpack_grants(value: bytes) -> tuple[Grant, ...]:
     """The inverse of `pack_grants`."""
-    return checked_grants(_unpack(value, 1)[0])
+    return checked_grants(unpack_record(value, 1)[0])
 
 
 def pack_addresses(addresses: dict[str, str], cluster: bytes) -> bytes:
@@ -223,7 +225,7 @@ def pack_addresses(addresses: dict[str, str], cluster: bytes) -> bytes:
 
 def unpack_addresses(value: bytes, cluster: bytes) -> dict[str, str]:
     """The inverse of `pack_addresses`. Empty if the record is from another cluster."""
-    found, written_in = _unpack(value, 2)
+    found, written_in = unpack_record(value, 2)
     if type(found) is not dict or any(type(k) is not str or type(v) is not str for k, v in found.items()):
         raise CodecError(f"not the addresses of a group: {found!r:.60}")
     return found if written_in == cluster else {}

@@ -33,7 +33,7 @@ import trio
 from shardkv.client.group_caller import another_format
 from shardkv.client.router import Routing
 from shardkv.config import MAX_SERVERS, NOBODY, NSHARDS, ShardConfig
-from shardkv.ctrler.api import WAS_CANCELLED, PastConfig
+from shardkv.ctrler.api import WAS_CANCELLED, PastConfig, Repair
 from shardkv.ctrler.config_store import (
     CLEANED,
     CURRENT,
@@ -63,6 +63,7 @@ from shardkv.ctrler.config_store import (
     unpack_outcome,
     unpack_past,
 )
+from shardkv.ctrler.first_change import refuse_a_past, wait_for_groups
 from shardkv.ctrler.moves import (
     ChangeOutdated,
     ChangeOver,
@@ -73,7 +74,9 @@ from shardkv.ctrler.moves import (
     UnexpectedReply,
     UnreachableGroup,
     finish_cleanup,
+    wait_until_served,
 )
+from shardkv.ctrler.repairs import REPAIRS, GroupInEpoch, Repairs, RetiredGroup, pack_repairs, unpack_repairs
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.tokens import TOKENS_MAX, Grant
@@ -177,6 +180,8 @@ class Controller:
     * `page_bytes`: about how much of a shard is copied at a time.
     * `cleans`: whether a change returns only after the old copies are deleted. Otherwise call `clean` afterwards.
     * `level`: the cluster's level. It must not rise while a change runs (`shardkv.ctrler.upgrade`).
+    * `repairs`: the record `repairs` as the store has it now. Without it there is no rebuild and no recovery.
+    * `heard`: the groups that have said that they have had shards. Without it the first change does not look for a past.
     """
 
     def __init__(
@@ -192,7 +197,11 @@ class Controller:
         cluster: bytes = b"",
         cleans: bool = True,
         level: Callable[[], int] = lambda: LEVEL,
+        repairs: Callable[[], Repairs] = Repairs,
+        heard: Collection[int] | None = None,
     ) -> None:
+        self.repairs = repairs
+        self._heard = heard
         self._level = level
         self.store = store
         self.shards = shards
@@ -250,7 +259,7 @@ class Controller:
         """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
         current, _ = await self.current()  # after this read, the peer's own state has all of them
         end = current.num if last is None else last
-        return [await self.past(num, newest=False) for num in range(max(first, 1), end + 1)]
+        return [await self.past(num, newest=False) for num in self.repairs().numbers(max(first, 1), end, current.num)]
 
     async def addresses(self, gid: int) -> dict[str, str]:
         """The addresses of a group's peers, by name."""
@@ -266,7 +275,8 @@ class Controller:
         if num is not None:
             current, following = (await self.past(num)).config, None
         gids = set(current.groups) | (set(following.groups) if following is not None else set())
-        return Routing(current, following, {g: tuple((await self.addresses(g)).values()) for g in sorted(gids)})
+        addresses = {g: tuple((await self.addresses(g)).values()) for g in sorted(gids)}
+        return Routing(current, following, addresses)
 
     async def status(self) -> Status:
         """How far the running change is."""
@@ -343,11 +353,13 @@ class Controller:
                     return state.current.num
                 if not new.groups:
                     await self._require_empty(state.current)
+                self._require_living(state.current, new)
                 for gid, addresses in sorted(new_groups.items()):
                     names = server_names(gid, len(addresses))
                     # Peers that have reported themselves know their names better: members may have come and gone.
                     if set(addresses) != set((await self.addresses(gid)).values()):
                         await self.report(gid, dict(zip(names, addresses, strict=True)), newest=False)
+                await self._before_post(state.current, new)
                 posted = await self._post(state, new, request)
             except Refused as error:
                 await self.refuse(request, str(error))  # or a late repeat could succeed, after the caller was told no
@@ -357,6 +369,48 @@ class Controller:
                     return _num_of(await self._finish(posted))
                 except Unavailable as error:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
+
+    def _require_living(self, old: ShardConfig, new: ShardConfig) -> None:
+        """Refuse a change that would wait for a group that is known to be lost."""
+        repairs = self.repairs()
+        if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
+            raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")
+        moving = {gid for pair in zip(old.shards, new.shards, strict=True) if pair[0] != pair[1] for gid in pair}
+        if lost := repairs.lost & moving:
+            raise Refused(
+                f"this change needs group {min(lost)}, which is lost: run `shardkv recover {min(lost)}` first"
+            )
+
+    async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
+        """Prepare a change that is no repair."""
+        if not old.num and self._heard is not None:
+            if self.repairs().epoch:
+                raise Refused("a rebuild of these controllers has begun: run `shardkv ctrl rebuild` again")
+            await refuse_a_past(new, await self.groups(new), self._heard)
+        if self.repairs().until(old.num) != self.repairs():
+            await self.change_repairs(lambda repairs: repairs.until(old.num))
+
+    async def repair(
+        self, repair: Repair, config: ShardConfig, request: bytes, copied: frozenset[int] = frozenset()
+    ) -> int:
+        """Post a repair, and carry it out: wait until somebody has installed the shards in `copied`. All others are where
+        `config` has them already. Returns its number. Raises `Refused` if it is cancelled, and `Maybe`."""
+        state = await self.read_state()
+        if state.running is not None or state.current.num != repair.after:
+            raise Maybe("another change came first; ask again")
+        await self.change_repairs(lambda repairs: repairs.with_repair(repair))
+        posted = await self._put_next(state, Change(config, request, installs=copied))
+        if posted is None:
+            raise Maybe("another change came first; ask again")
+        return _num_of(await self._finish(posted))
+
+    async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
+        """Store what `change` makes of the record `repairs`."""
+        while True:
+            value, version = await self._get(REPAIRS)
+            with suppress(VersionMismatch, Maybe, NoKey):
+                await self.store.put(REPAIRS, pack_repairs(change(unpack_repairs(value))), version)
+                return
 
     async def outcome_of(self, request: bytes) -> ChangeOutcome | None:
         """The outcome of a request. None if there is no change for it, or if the change is not over."""
@@ -381,9 +435,12 @@ class Controller:
             raise Refused(f"change {new.num} is refused, since it could not be cancelled: {error}") from error
         for gid in sorted(new.groups.keys() - current.groups.keys()):
             await self._check_identity(gid)
+        return await self._put_next(state, Change(new, request))
+
+    async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
         self._posts += 1
         nonce = self._nonce + self._posts.to_bytes(4, "big")
-        change = Change(new, request, nonce, self._wall_ms())
+        change = change._replace(nonce=nonce, time_ms=self._wall_ms())
         POST.begin.reach()
         try:
             version = await self.store.put(NEXT, pack_change(change), state.next_version)
@@ -471,6 +528,14 @@ class Controller:
         old, num = state.current, change.config.num
         moves = await self._moves(old, change.config)
         mover = Mover(change, _StoredChange(self, state), self._note_step, self._now, self._page_bytes, self._level())
+        is_repair = self.repairs().of(num) is not None
+        if is_repair:
+            moves = [move for move in moves if move.shard in change.installs]
+        elif not old.num and self._heard is not None and not change.installs and not change.cancelled:
+            await self._wait_for_first_groups(change.config)
+        if is_repair and not change.cancelled:
+            await wait_until_served(moves, num, _StoredChange(self, state), self._note_step)
+            moves = []
         stay = await self._for_each(moves, mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}
@@ -485,9 +550,28 @@ class Controller:
             await self.clean(num, after_change=True)
         return _outcome(change, decided)
 
+    async def _wait_for_first_groups(self, config: ShardConfig) -> None:
+        try:
+            await wait_for_groups(config, await self.groups(config), self._note_step)
+        except Unavailable as silence:
+            raise ChangeOutdated("it may be cancelled by now, or have new addresses") from silence
+        except UnexpectedReply as error:
+            self._trouble = str(error)
+            raise
+
     async def _group(self, gid: int) -> ShardGroup:
-        addresses = tuple((await self.addresses(gid)).values())
+        group, repairs = self.group_at(gid, tuple((await self.addresses(gid)).values())), self.repairs()
+        if gid in repairs.retired:
+            return RetiredGroup(gid, repairs.arrived)
+        return GroupInEpoch(group, repairs.epoch) if repairs.epoch else group
+
+    def group_at(self, gid: int, addresses: tuple[str, ...]) -> ShardGroup:
+        """A client of the group at these addresses. Its commands name no epoch."""
         return self._group_of(gid, addresses) if addresses else UnreachableGroup(gid)
+
+    async def group(self, gid: int) -> ShardGroup:
+        """A client of a group."""
+        return await self._group(gid)
 
     async def _moves(self, old: ShardConfig, new: ShardConfig) -> list[Move]:
         moving = [s for s in range(len(new.shards)) if old.shards[s] != new.shards[s]]
@@ -583,8 +667,9 @@ class Controller:
         while True:
             cleanup, version = await self._read_cleanup()
             tasks = cleanup.tasks
-            for num in range(cleanup.num + 1, current + 1):
-                tasks |= await self._cleanup_of(num)
+            for num in self.repairs().numbers(cleanup.num + 1, current, current):
+                if self.repairs().of(num) is None:  # a repair takes shards only from groups that are not called
+                    tasks |= await self._cleanup_of(num)
             tasks -= await self._do_tasks(tasks)
             now = Cleanup(max(cleanup.num, current), tasks)
             if now == cleanup or await self._put_cleanup(now, version):
@@ -607,9 +692,14 @@ class Controller:
 
     async def _add_tasks(self, tasks: set[CleanupTask]) -> None:
         """Remember these tasks for the next cleanup."""
-        while tasks:
+        if tasks:
+            await self.change_tasks(lambda known: known | tasks)
+
+    async def change_tasks(self, change: Callable[[frozenset[CleanupTask]], frozenset[CleanupTask]]) -> None:
+        """Store what `change` makes of the tasks of the next cleanup."""
+        while True:
             cleanup, version = await self._read_cleanup()
-            now = Cleanup(cleanup.num, cleanup.tasks | tasks)
+            now = cleanup._replace(tasks=change(cleanup.tasks))
             if now == cleanup or await self._put_cleanup(now, version):
                 return
 
@@ -642,11 +732,7 @@ class Controller:
         state = await self.read_state()
         if gid in state.current.groups or (state.running is not None and gid in state.running.config.groups):
             raise Refused(f"group {gid} is a member of the configuration: it must leave first")
-        while True:
-            cleanup, version = await self._read_cleanup()
-            now = Cleanup(cleanup.num, frozenset(one for one in cleanup.tasks if one.gid != gid))
-            if now == cleanup or await self._put_cleanup(now, version):
-                return
+        await self.change_tasks(lambda tasks: frozenset(one for one in tasks if one.gid != gid))
 
     async def report(
         self,
@@ -713,6 +799,8 @@ class _StoredChange:
     async def check(self, group: ShardGroup) -> None:
         """See `StoredChange`."""
         await self._read()
+        if isinstance(group, RetiredGroup):
+            return
         if not set((await self._controller.addresses(group.gid)).values()) <= set(group.addresses):
             raise ChangeOutdated(f"group {group.gid} has new addresses")
 

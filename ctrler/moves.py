@@ -27,7 +27,8 @@ the change is cancelled.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -132,8 +133,12 @@ class ShardGroup(Protocol):
     """A client of one group. `shardkv.client.group_caller.GroupCaller` is one."""
 
     gid: int
-    addresses: tuple[str, ...]
     wrong_servers: dict[str, str]
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Where its peers listen."""
+        ...
 
     async def call(
         self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
@@ -205,6 +210,11 @@ class StoredChange(Protocol):
         """A shard is out of service, and its target has not answered for long. Cancels the change, unless an INSTALL
         may have been sent. In that case only an operator can know whether the target will come back."""
         ...
+
+
+def has_lost_it(reply: Reply) -> bool:
+    """Whether the source of a move says that it never had the shard: it runs on new disks."""
+    return reply.code is Code.REFUSED and reason_of(reply).endswith("it is absent at num 0")
 
 
 def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
@@ -303,7 +313,9 @@ class Mover:
         try:
             with trio.move_on_after(KEEP_S):
                 reply = await self._command(move.source, "keep", Keep(move.shard, self.num))
-                if reply.code is not Code.OK:
+                if reply.code is not Code.OK and not has_lost_it(reply):
+                    if self.change.cancelled is Cancel.ACCEPT_LOSS:
+                        return False
                     raise self._unexpected(move.source, move.shard, "keep", reply)
                 return True
             return False
@@ -425,6 +437,10 @@ class Mover:
 
     def _unexpected(self, group: ShardGroup, shard: int, step: str, reply: Reply) -> UnexpectedReply:
         text = f"change {self.num}, shard {shard}, {step}: group {group.gid} answered {reply.why}"
+        if has_lost_it(reply):
+            text += (
+                f"; it has lost its data: `shardkv ctrl cancel` ends the change, then run `shardkv recover {group.gid}`"
+            )
         return UnexpectedReply(
             text + ("; `shardkv ctrl cancel` ends the change" if reply.code is Code.BAD_REQUEST else "")
         )
@@ -544,6 +560,32 @@ class Mover:
                 raise self._unexpected(target, shard, "install", reply)
 
 
+async def wait_until_served(
+    moves: Sequence[Move], num: int, stored: StoredChange, report_step: Callable[[MoveStep | None, int], None]
+) -> None:
+    """Wait until the targets serve their shards, which an operator's program sends them in change `num`. Raises
+    `ChangeOver`, `ChangeOutdated`, `CodecError`."""
+    began, trouble = trio.current_time(), "`shardkv recover` copies the shards: if it has ended, run it again"
+    waiting = {move.shard: move.target for move in moves if move.target is not None}
+    try:
+        for shard, target in waiting.items():
+            report_step(MoveStep(shard, "recover", target.gid, began, trouble), shard)
+        while waiting:
+            for target in {group.gid: group for group in waiting.values()}.values():
+                await stored.check(target)
+                with suppress(Unavailable):
+                    body = await target.call(Method.STATUS, [], deadline_s=ANSWER_S)
+                    reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+                    for row in statuses_of(reply) if reply.code is Code.OK else ():
+                        if (row.state, row.num) == ("serving", num) and row.shard in waiting:
+                            del waiting[row.shard]
+                            report_step(None, row.shard)
+            await trio.sleep(NO_SPACE_S if waiting else 0)
+    finally:
+        for shard in waiting:
+            report_step(None, shard)
+
+
 # --- after the change ------------------------------------------------------------------------------------------------
 
 
@@ -558,4 +600,4 @@ async def finish_cleanup(group: ShardGroup, task: CleanupTask, deadline_s: float
     ):  # the group serves the shard, but the change was cancelled without its answer
         body = await group.command(encode_command(Revoke(task.shard, task.num)), deadline_s=deadline_s)
     DELETE.done.reach()
-    return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE)
+    return decode_reply(body, 0).code in (Code.OK, Code.GONE, Code.STALE) or has_lost_it(decode_reply(body, 0))

@@ -22,7 +22,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
-from shardkv.config import MAX_GID, ShardConfig
+from shardkv.config import MAX_GID, MAX_SERVERS, ShardConfig
 from shardkv.ctrler.api import (
     CHANGES,
     NEEDS,
@@ -34,6 +34,8 @@ from shardkv.ctrler.api import (
     checked_gids,
     checked_groups,
     checked_names,
+    checked_order,
+    checked_peers,
     checked_request,
 )
 from shardkv.ctrler.config_store import (
@@ -50,6 +52,9 @@ from shardkv.ctrler.config_store import (
 )
 from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
 from shardkv.ctrler.moves import UnexpectedReply
+from shardkv.ctrler.rebuild import Rebuild
+from shardkv.ctrler.recovery import pass_on, recover, retire
+from shardkv.ctrler.repairs import REPAIRS, Repairs, checked_moves, unpack_repairs
 from shardkv.ctrler.upgrade import raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
@@ -59,6 +64,7 @@ from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
+from shardkv.peer.standing import OwnPast
 from shardkv.peer.tokens import Grant, checked_grant
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, error
 from shardkv.raftlog.codec import CodecError, array
@@ -141,11 +147,12 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     posted = record(NEXT)
     change = None if posted is None else unpack_change(posted)
     following = change.config if change is not None and change.config.num > current.num else None
+    repairs = unpack_repairs(record(REPAIRS))
     addresses = {}
     for gid in sorted(set(current.groups) | (set(following.groups) if following is not None else set())):
-        found = record(addresses_key(gid))
+        found = None if gid in repairs.retired else record(addresses_key(gid))
         addresses[gid] = () if found is None else tuple(unpack_addresses(found, cluster).values())
-    return Routing(current, following, addresses)
+    return Routing(current, following, addresses, repairs.epoch if current.num else 0)
 
 
 # --- the service -----------------------------------------------------------------------------------------------------
@@ -175,6 +182,8 @@ class ControllerService:
         self.machine = machine
         self.shards = shards
         self._cluster = cluster
+        self._heard: dict[int, dict[str, str]] = {}
+        """The addresses of the peers that have called, if their groups have had shards."""
         store = LocalStore(group, machine)
         self.controller = Controller(
             store,
@@ -186,6 +195,8 @@ class ControllerService:
             cluster=cluster,
             cleans=False,
             level=level.committed,
+            repairs=lambda: self._repairs(group.view),
+            heard=self._heard,
         )
         self._level = level
         self._not_leader = not_leader
@@ -216,6 +227,8 @@ class ControllerService:
             # Every peer asks for them every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
             self.group.when_readable(self._tokens, request.reply, anywhere=True)
+        elif method == Control.STANDING and self._knows_store:
+            self.group.when_readable(partial(self._standing, request.args), request.reply, anywhere=True)
         elif method in CHANGES:
             self._enqueue(request)
         elif method in tuple(Control):
@@ -253,6 +266,30 @@ class ControllerService:
             return [int(Code.OK), [] if value is None else [list(grant) for grant in unpack_grants(value)]]
         except CodecError as problem:
             return error(Code.REFUSED, f"the stored list of tokens is damaged: {problem}")
+
+    def _repairs(self, view: ReadTxn) -> Repairs:
+        return unpack_repairs(_record(self.machine, view, REPAIRS))
+
+    def past(self, view: ReadTxn) -> OwnPast:
+        """See `shardkv.peer.host.Service`."""
+        with suppress(CodecError):
+            if _record(self.machine, view, CURRENT) is not None:
+                return OwnPast(self._repairs(view).epoch)
+        return OwnPast()
+
+    def _standing(self, args: list[Any], view: ReadTxn) -> list[Any]:
+        """The reply to STANDING. It is never BAD_REQUEST, by which peers know the controllers of earlier releases."""
+        try:
+            gid, names = array(args, 2)
+            if checked_int(gid, 0, MAX_GID, "a group") and names is not None:
+                known = [*self._heard.get(gid, {}).items(), *checked_names(names).items()]
+                self._heard[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
+            current, tokens = (_record(self.machine, view, key) for key in (CURRENT, TOKENS))
+            repairs, num = self._repairs(view), 0 if current is None else unpack_config(current).num
+            grants = None if tokens is None else [list(grant) for grant in unpack_grants(tokens)]
+        except CodecError as problem:
+            return error(Code.REFUSED, str(problem))
+        return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants]
 
     def _enqueue(self, request: Request) -> None:
         try:
@@ -325,6 +362,8 @@ class ControllerService:
                 return [int(Code.OK)]
             case Control.MEMBERS:
                 return await self._take_members(*array(args, 4))
+            case Control.STANDING | Control.REPAIRS | Control.RETIRE | Control.PASS_ON:
+                return await self._answer_about_repairs(request.method, args)
             case _:
                 gid, names = array(args, 2)
                 await self.controller.report(checked_gid(gid), checked_names(names))
@@ -344,6 +383,22 @@ class ControllerService:
             removed=lambda peer: peer < below and peer not in members,
         )
         return [int(Code.OK)]
+
+    async def _answer_about_repairs(self, method: int, args: list[Any]) -> list[Any]:
+        if method == Control.PASS_ON:
+            gid, command = array(args, 2)
+            if type(command) is not bytes:
+                raise CodecError("a command must be bytes")
+            return await pass_on(self.controller, checked_gid(gid), command)
+        if method == Control.RETIRE:
+            gids, arrived = array(args, 2)
+            await retire(self.controller, checked_gids(gids), checked_moves(arrived), self._level.committed())
+            return [int(Code.OK)]
+        state = await self.controller.read_state()  # after this read, the peer's own state has everything
+        if method == Control.STANDING:
+            return self._standing(args, self.group.view)
+        posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
+        return [int(Code.OK), [list(one) for one in posted.made], sorted(posted.retired)]
 
     def _waits(self, wanted: bytes) -> QueuedChange | None:
         return next((waiting for waiting in self._queue if waiting.requests[0].args[0] == wanted), None)
@@ -527,6 +582,13 @@ class ControllerService:
                 current = (await self.controller.init_controller()).current
                 await raise_cluster(self._level, await self.controller.groups(current), args[1])
                 return [int(Code.OK), current.num]
+            case Control.REBUILD:
+                rebuild = Rebuild(
+                    self.controller, checked_peers(args[1]), self._heard, args[2], self._level.committed()
+                )
+                num = await rebuild.run(args[0], self._wall_ms())
+            case Control.RECOVER:
+                num = await recover(self.controller, checked_order(args[1:]), args[0], self._level.committed())
             case Control.INIT:
                 num = await self.controller.init_config(checked_groups(args[1]), args[0])
             case Control.JOIN:

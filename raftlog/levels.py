@@ -16,7 +16,8 @@ higher one.
     4      0.4.0  5                   a shard may have a floor of versions (`shardkv.protocol.with_floor`, `RaiseFloor`);
                                       transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.protocol`);
                                       members come and go; a membership may name the next number
-                                      (`shardkv.raftlog.member_rules`)
+                                      (`shardkv.raftlog.member_rules`);
+                                      controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
 everything as that program does. So a new command, a new stored field and a new result each need a new level.

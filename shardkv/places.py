@@ -28,6 +28,8 @@ SECRET_FILE = "cluster.secret"
 TOKEN_FILE = "admin.token"
 CA_FILE = "ca.crt"
 LOCK_FILE = "lock"
+EPOCH_FILE, RETIRED_FILE = "epoch", "retired"
+"""In the directory of a peer: see `shardkv.peer.standing`."""
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
 

@@ -204,6 +204,8 @@ class Tag(IntEnum):
     KEEP = 20
     REVOKE = 21
     RAISE_FLOOR = 25
+    IN_EPOCH = 29
+    LIST_SHARDS = 30
 
 
 class Summary(NamedTuple):
@@ -479,13 +481,34 @@ class RaiseFloor(NamedTuple):
     floor: int
 
 
+class ListShards(NamedTuple):
+    """Change nothing, and reply with the group's epoch and the records of its shards. It needs level 4."""
+
+
 KeyCommand = Put | Delete | Transact
 """The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY` says what they do."""
 
 Handover = Freeze | InstallChunk | Install
 """The commands that take a shard from one group to another."""
 
-Command = KeyCommand | Expire | Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke | RaiseFloor
+Command = KeyCommand | Expire | Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke | RaiseFloor | ListShards
+
+MAX_EPOCH = (1 << 63) - 1
+_IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
+
+
+def in_epoch(epoch: int, command: bytes) -> bytes:
+    """A command of controllers that come from a rebuild: `[29, epoch as 8 bytes, command]`. A group refuses the commands of
+    a lower epoch than the highest that it has seen. Other controllers have epoch 0, and send the command as it is."""
+    return _IN_EPOCH + epoch.to_bytes(8, "big") + command if epoch else command
+
+
+def split_epoch(data: bytes) -> tuple[int, bytes]:
+    """The inverse of `in_epoch`."""
+    if not data.startswith(_IN_EPOCH):
+        return 0, data
+    end = len(_IN_EPOCH) + 8
+    return int.from_bytes(data[len(_IN_EPOCH) : end], "big"), data[end:]
 
 
 def encode_command(command: Command) -> bytes:
@@ -515,8 +538,15 @@ def _parts(command: Transact) -> list[list[Any]]:
 
 
 def decode_command(data: bytes) -> Command:
-    """Decode a command. Raises `CodecError`, and `TooLarge` if something is over its limit."""
-    return _plain_put(data) or _build(array(loads(data, COMMAND_ITEMS)))
+    """Decode a command. Raises `CodecError`, and `TooLarge` if something is over its limit. An epoch is left out."""
+    return _plain_put(data) or _decoded(*split_epoch(data), len(data))
+
+
+def _decoded(epoch: int, data: bytes, length: int) -> Command:
+    command = _build(array(loads(data, COMMAND_ITEMS)))
+    if length != len(data) and (isinstance(command, KeyCommand | Expire) or not 0 < epoch <= MAX_EPOCH):
+        raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
+    return command
 
 
 def _plain_put(data: bytes) -> Put | None:
@@ -677,6 +707,7 @@ _COMMANDS: dict[int, tuple[type[Command], Callable[..., Command]]] = {
     Tag.KEEP: (Keep, _keep),
     Tag.REVOKE: (Revoke, _revoke),
     Tag.RAISE_FLOOR: (RaiseFloor, _raise_floor),
+    Tag.LIST_SHARDS: (ListShards, ListShards),
 }
 """For each tag, the class and the function that checks the fields and makes the command."""
 _TAGS = {kind: int(tag) for tag, (kind, _) in _COMMANDS.items()}

@@ -398,6 +398,47 @@ class ShardPage(NamedTuple):
     more: bool
 
 
+class Holding(NamedTuple):
+    """A shard's record in the reply to LIST_SHARDS. `state` is a `shardkv.machine.shards.State`, `brought_by` the change
+    that brought its rows, and `gid` the group that it went to."""
+
+    state: int
+    num: int
+    brought_by: int
+    gid: int | None
+    changes: int
+
+    @property
+    def came_with_num(self) -> bool:
+        """Whether the group was the target of the last change that it has seen for this shard."""
+        return self.brought_by == self.num
+
+
+class Holdings(NamedTuple):
+    """The reply to LIST_SHARDS: the group's epoch, the shards that were ever there, and the addresses of the groups that
+    they went to."""
+
+    epoch: int
+    shards: dict[int, Holding]
+    addresses: dict[int, tuple[str, ...]]
+
+
+def holdings_of(reply: Reply) -> Holdings:
+    """The OK reply to LIST_SHARDS."""
+    epoch, rows, groups = reply.fields
+    if type(rows) is not bytes:
+        raise CodecError(f"not a list of shards: {shown(rows)}")
+    pairs = (array(pair, 2) for pair in array(groups))
+    addresses = {_integer(gid, "a group"): checked_addresses(at) for gid, at in pairs}
+    shards = {}
+    for shard, *fields, gid, changes in (array(row, 6) for row in array(loads(rows))):
+        state, num, brought_by, changes = (_integer(field, "a number of a shard") for field in (*fields, changes))
+        if gid is not None and _integer(gid, "a group") and gid not in addresses:
+            raise CodecError(f"no addresses of group {gid}")
+        shards[checked_shard(shard)] = Holding(state, num, brought_by, gid, changes)
+    return Holdings(checked_int(epoch, 0, _NUMBER_MAX, "an epoch"), shards, addresses)
+
+
 def statuses_of(reply: Reply) -> list[ShardStatus]:
     """The OK reply to STATUS."""
     return [_status(row) for row in array(reply.fields[0])]

@@ -27,7 +27,7 @@ LAYERS = {
         "legacy.names legacy.machine backup",
         "checker cluster watchers_and_holders",
         "serve inspect powercut proxy",
-        "process_cluster",
+        "process_cluster recovery",
         "machines simnet demo migration rolling_upgrade",
         "sim",
         "chaos bench swarm stories pytest_plugin",

@@ -47,7 +47,10 @@ CLUSTER = ("inspect.md", "healing.md", "backup.md", "changes.md")
 NEEDS = {"powercut.md": "strace", "testing-servers.md": "strace"}
 """Pages that need a program which may be missing."""
 
-OWN_ADDRESSES = ("deploying.md",)
+OWN_ADDRESSES = (
+    "recovery.md",
+    "deploying.md",
+)
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
 
 NOT_RUN = {

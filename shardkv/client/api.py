@@ -540,11 +540,14 @@ def make_client(
         if code_in(body) is not Code.OK:
             raise Refused(f"the controllers refused a query: {body!r:.100}")
         try:
-            return routing_of(decode_reply(body, QUERY_FIELDS))
+            routing = routing_of(decode_reply(body, QUERY_FIELDS))
         except CodecError as error:
             raise Refused(f"the controllers replied in another format: {error}") from error
+        if router.refuses(routing):  # the next query goes to another address
+            control.likely_leader = control.other_than(control.likely_leader)
+        return routing
 
-    router = Router(rpc, query, rng, lambda: control.why)
+    router: Router = Router(rpc, query, rng, lambda: control.why)
     control.peers = router.peers
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 

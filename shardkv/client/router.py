@@ -7,7 +7,8 @@ A client asks the controllers for the configuration, and keeps it:
 
 `current` and `next` are configurations as JSON. `next` exists while a change runs. With a number, `current` is the
 configuration of that number. The format is defined here, since clients must read it; `shardkv.ctrler` answers the
-call.
+call. Controllers that come from a rebuild add their epoch as one more item. A client that has seen it takes no configuration
+of a lower epoch, whatever its number. A group that was given up (`shardkv recover`) has no addresses.
 
 A configuration may be outdated at any time. **The rule**: only the group itself knows whether it serves a shard. If
 it does not, it replies where the shard went, and `Router` remembers this *hint*. A `GroupFinder` takes one call from
@@ -18,7 +19,7 @@ controllers again, in a task of its own: a call waits for the controllers only u
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from math import inf
 from random import Random
 from typing import Any
@@ -49,6 +50,11 @@ below the next number, and where some of them are."""
 TOKENS = 43
 """TOKENS [] -> [[[name, verifier, role, made ms] ...]]. The cluster's tokens for programs. Every peer asks for them."""
 
+STANDING = 54
+"""See `shardkv.peer.standing`."""
+
+OLDER_CONTROLLERS = "they are older than the last `shardkv ctrl rebuild`"
+
 
 @dataclass(frozen=True, slots=True)
 class Routing:
@@ -57,6 +63,7 @@ class Routing:
     current: ShardConfig
     next: ShardConfig | None
     addresses: dict[int, tuple[str, ...]]
+    _epoch: int = field(default=0, repr=False)
 
     def owner(self, shard: int, *, ahead: bool) -> int:
         """The group that owns `shard`. With `ahead`, the group that will own it after the running change."""
@@ -67,7 +74,8 @@ class Routing:
 def encode_routing(routing: Routing) -> list[Any]:
     """The fields of the OK reply to QUERY."""
     following = None if routing.next is None else routing.next.to_json()
-    return [routing.current.to_json(), following, [[gid, list(a)] for gid, a in sorted(routing.addresses.items())]]
+    fields = [routing.current.to_json(), following, [[gid, list(a)] for gid, a in sorted(routing.addresses.items())]]
+    return [*fields, routing._epoch] if routing._epoch else fields
 
 
 def decode_routing(fields: list[Any]) -> Routing:
@@ -91,7 +99,11 @@ def decode_routing(fields: list[Any]) -> Routing:
 
 def routing_of(reply: Reply) -> Routing:
     """The OK reply to QUERY. Raises `CodecError`."""
-    return decode_routing(list(reply.fields))
+    return replace(decode_routing(list(reply.fields)), _epoch=reply.tick or 0)
+
+
+def _age(routing: Routing) -> tuple[int, int]:
+    return routing._epoch, routing.current.num
 
 
 # --- what a client knows ---------------------------------------------------------------------------------------------
@@ -174,14 +186,30 @@ class Router:
             self._asking, self._asked = None, trio.Event()
 
     def _take(self, routing: Routing) -> None:
-        if self._routing is not None and routing.current.num < self._routing.current.num:
+        if self._routing is not None and _age(routing) < _age(self._routing):
             return
+        if self._routing is not None and routing._epoch > self._routing._epoch:
+            self._hints = {}
         self._routing = routing
         self._hints = {
             shard: hint._replace(addresses=routing.addresses.get(hint.gid or 0) or hint.addresses)
             for shard, hint in self._hints.items()
-            if hint.num > routing.current.num
+            if hint.num > routing.current.num and not self._is_outdated(hint)
         }
+
+    def _is_outdated(self, hint: Hint) -> bool:
+        """Whether the hint names a group that may have been given up since. Its old peers might still answer."""
+        routing = self._routing
+        if routing is None or routing.addresses.get(hint.gid or 0):
+            return False
+        return hint.num <= routing.current.num or hint.gid in routing.addresses
+
+    def refuses(self, routing: Routing) -> bool:
+        """Whether this is from controllers that a rebuild has replaced, or that wait for one."""
+        known = self._routing
+        if known is None:
+            return False
+        return routing._epoch < known._epoch or routing.current.num == 0 < known.current.num
 
     def check(self, answers: int) -> None:
         """Raise the error of the last query, if that has ended since `self.answers` had this value."""
@@ -207,7 +235,7 @@ class Router:
 
     def learn_from(self, other: Router) -> None:
         """Take over the configuration that another router knows, if it is newer."""
-        if other._routing and (self._routing is None or other._routing.current.num > self._routing.current.num):
+        if other._routing and (self._routing is None or _age(other._routing) > _age(self._routing)):
             self._take(other._routing)
 
     def owner(self, of: bytes | int) -> int:
@@ -237,7 +265,7 @@ class Router:
     def moved(self, shard: int, hint: Hint) -> bool:
         """A group replied that it does not serve the shard. True if the hint says who does."""
         known = self._hints.get(shard)
-        if hint.gid and hint.addresses and (known is None or hint.num > known.num):
+        if hint.gid and hint.addresses and (known is None or hint.num > known.num) and not self._is_outdated(hint):
             self._hints[shard] = hint
             return True
         if known is not None and hint.num > known.num:

@@ -12,6 +12,7 @@ shard marks its incarnation as garbage, and `background` removes the rows step b
     sessions, session_order                   see `shardkv.raftlog.sessions`
     garbage                    scope          empty; the rows and sessions of this incarnation are to be removed
     group                      "format"       CBOR [format version, number of shards]
+                               "epoch"        CBOR: the highest epoch of controllers; only after a rebuild
 
 A command takes effect completely or not at all, also if the peer crashes. Each row belongs to an incarnation that is
 in use or in `garbage`.
@@ -20,6 +21,7 @@ in use or in `garbage`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 from typing import Any
 
 from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS, shard_of
@@ -41,6 +43,7 @@ from shardkv.machine.shards import (
 from shardkv.protocol import (
     MAX_COPY_ROWS,
     MAX_ENTRIES_BYTES,
+    MAX_EPOCH,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_VALUE_BYTES,
@@ -80,6 +83,7 @@ RESTARTS_MAX = 1000
 """How often the copy of a shard may start again within one change."""
 
 _FORMAT_KEY = b"format"
+_EPOCH_KEY = b"epoch"
 _ROW = b"\0"
 _SESSION = b"\1"
 _ENTRY_OVERHEAD_BYTES = 16
@@ -124,6 +128,30 @@ class GroupMachine(VersionedMachine):
     def missing(self) -> ShardRecord:
         """The shard was never here."""
         return NO_SHARD
+
+    # --- epochs ------------------------------------------------------------------------------------------------------
+
+    def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
+        """See `VersionedMachine`."""
+        seen = stored_epoch(txn)
+        if epoch > seen:
+            txn.put(GROUP, _EPOCH_KEY, dumps(epoch))
+        return epoch >= seen
+
+    def list_shards(self, txn: ReadTxn) -> list[Any]:
+        """See `VersionedMachine`, and `shardkv.replies.Holdings`."""
+        records = {shard: one for shard, one in enumerate(self.records(txn, slice(None))) if one.num}
+        by_age = sorted(records.values(), key=lambda one: one.num)
+        addresses = {one.gid: list(one.addresses) for one in by_age if one.gid}
+        rows = [
+            [shard, int(one.state), one.num, brought_by(one), one.gid, one.changes] for shard, one in records.items()
+        ]
+        return [int(Code.OK), stored_epoch(txn), dumps(rows), [list(item) for item in sorted(addresses.items())]]
+
+    def state_hash(self, txn: ReadTxn) -> bytes:
+        """See `VersionedMachine`. It includes the epoch, if there is one."""
+        digest, epoch = super().state_hash(txn), stored_epoch(txn)
+        return blake2b(digest + dumps(epoch), digest_size=16).digest() if epoch else digest
 
     # --- moving shards -----------------------------------------------------------------------------------------------
 
@@ -337,6 +365,15 @@ def stored_shards(txn: ReadTxn) -> int | None:
         return checked_int(shards, 1, MAX_SHARDS, "the number of shards")
     except CodecError as problem:
         raise CorruptRecord(GROUP, _FORMAT_KEY, str(problem)) from problem
+
+
+def stored_epoch(txn: ReadTxn) -> int:
+    """The highest epoch of the controllers that have sent a command (`shardkv.protocol.in_epoch`)."""
+    payload = txn.get(GROUP, _EPOCH_KEY)
+    try:
+        return 0 if payload is None else checked_int(loads(payload), 1, MAX_EPOCH, "an epoch")
+    except CodecError as problem:
+        raise CorruptRecord(GROUP, _EPOCH_KEY, str(problem)) from problem
 
 
 def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:

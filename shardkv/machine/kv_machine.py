@@ -38,6 +38,7 @@ from shardkv.protocol import (
     Keep,
     KeyCommand,
     KeysInSeveralShards,
+    ListShards,
     Method,
     Put,
     RaiseFloor,
@@ -54,6 +55,7 @@ from shardkv.protocol import (
     error,
     level_of,
     moves_shards,
+    split_epoch,
 )
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
@@ -78,12 +80,16 @@ HEAVY = 16
 DUE = error(Code.LATER)
 """The result of a read that must wait for an EXPIRE (`versioned.Due`). It is known by its identity."""
 
+REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
+"""Why a command of an earlier epoch is refused."""
+
 _DESCRIBED = (State.SERVING, State.FROZEN)
 _SMALL = frozenset(
     bytes((tag,)) for tag in (Tag.DELETE, Tag.EXPIRE, Tag.FREEZE, Tag.INSTALL, Tag.DELETE_SHARD, Tag.KEEP, Tag.REVOKE)
 )
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _EXPIRE = encode_command(Expire())
+_LIST_SHARDS = encode_command(ListShards())
 _TRANSACT = bytes((Tag.TRANSACT,))
 _LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
 _SHRINKING = (DeleteStep, ExpireStep)
@@ -144,6 +150,14 @@ class VersionedMachine:
         """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
         raise NotImplementedError
 
+    def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
+        """Controllers of this epoch have sent a command. False if they are older than others that were here."""
+        return True
+
+    def list_shards(self, txn: ReadTxn) -> list[Any]:
+        """The reply to LIST_SHARDS."""
+        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
+
     def missing(self) -> ShardRecord:
         """The record of a shard that has none."""
         raise NotImplementedError
@@ -194,6 +208,19 @@ class VersionedMachine:
             if type(found) is not Transact:
                 return dumps_numbers(reply)
             return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+        epoch = split_epoch(command)[0]
+        if at.level < OPERATIONS_LEVEL and (
+            epoch or isinstance(found, ListShards)
+        ):  # as the programs of this level reply
+            return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.IN_EPOCH if epoch else Tag.LIST_SHARDS)}"))
+        if (epoch or isinstance(found, Control)) and not self.enter_epoch(txn, epoch):
+            return dumps(error(Code.REFUSED, REBUILT))
+        if isinstance(found, ListShards):
+            return dumps(self.list_shards(txn))
+        return self._apply_own(txn, found, at)
+
+    def _apply_own(self, txn: WriteTxn, found: Control | Expire | RaiseFloor, at: AppliedAt) -> bytes:
+        """Apply a command that no client sends."""
         if isinstance(found, Handover) and found.level != at.level:
             why = (
                 f"this group is at level {at.level} and the move at level {found.level}: no shard moves between levels"
@@ -296,7 +323,8 @@ class VersionedMachine:
             except CodecError:
                 return False
             return isinstance(found, Transact) and _grows(found)
-        return command[1:2] not in _SMALL
+        command = split_epoch(command)[1]
+        return command[1:2] not in _SMALL and command != _LIST_SHARDS
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""

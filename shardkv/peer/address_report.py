@@ -18,6 +18,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import ANSWER_S
 from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import compare_shards
+from shardkv.peer.standing import OwnPast, past_of
 from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import CodecError
@@ -25,6 +26,7 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, Request
 from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.replies import code_in, controllers_in, reply_array
+from shardkv.store.engine import ReadTxn
 
 REPORT_AGAIN_S = 10.0
 """If the controllers refuse this peer's address, how long to wait before it is sent again. A leader repeats its report
@@ -46,6 +48,10 @@ class AddressReport:
     def on_request(self, request: Request) -> bool:
         """It answers no requests."""
         return False
+
+    def past(self, view: ReadTxn) -> OwnPast:
+        """See `Service`."""
+        return past_of(view)
 
     async def run(self) -> None:
         """Run until the peer ends."""

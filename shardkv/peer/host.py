@@ -26,6 +26,7 @@ from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
+from shardkv.peer.standing import OwnPast, Standing, refuse_if_retired
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
 from shardkv.protocol import NEEDS
@@ -34,7 +35,7 @@ from shardkv.raftlog.net.access import Access, Role, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
-from shardkv.store.engine import CorruptRecord
+from shardkv.store.engine import CorruptRecord, ReadTxn
 
 
 class Service(Protocol):
@@ -45,6 +46,10 @@ class Service(Protocol):
 
     def on_request(self, request: Request) -> bool:
         """Take a request that is neither for the group nor about the peer. False if the method is unknown."""
+        ...
+
+    def past(self, view: ReadTxn) -> OwnPast:
+        """What the peer's state says about epochs and shards."""
         ...
 
     async def run(self) -> None:
@@ -138,7 +143,9 @@ class _Host:
         with replica.reading() as txn:
             replica.machine.shard_count(txn)  # raises if the disk has another number
         if self._access is not None:
-            self._tokens = TokenWatch(self._access, replica.to_controllers, settings.directory, self._port.check_tokens)
+            me = {settings.name: address_text(settings.peers[settings.peer])}
+            standing = Standing(replica.to_controllers, settings.gid, me, self._past, settings.directory)
+            self._tokens = TokenWatch(self._access, standing, settings.directory, self._port.check_tokens)
             tasks.start_soon(self._tokens.run, replica.trouble)
         if settings.metrics is not None:
             await self._listen(
@@ -156,6 +163,10 @@ class _Host:
         tasks.start_soon(self._stop_when, replica.shrink)
         tasks.start_soon(self._stop_when, replica.removed)
         await replica.run(tasks)
+
+    def _past(self) -> OwnPast:
+        with self._replica.reading() as txn:
+            return OwnPast() if self._service is None else self._service.past(txn)
 
     def _status(self) -> HostStatus:
         status: HostStatus = {}
@@ -228,6 +239,7 @@ class _Host:
 
 async def run_peer(settings: PeerSettings, *, on_event: Callable[[Event], None], stop: trio.Event) -> None:
     """Run a peer of a shard group until `stop` is set."""
+    refuse_if_retired(settings.gid, settings.directory)
     await run_replicas(
         lambda **after: RaftReplica(settings, GroupMachine(settings.shards), on_event, **after),
         lambda replica: host(replica, stop, lambda replica, server: AddressReport(replica)),

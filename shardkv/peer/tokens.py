@@ -3,7 +3,7 @@
 The controllers keep the list, and `shardkv token` changes it. Every peer asks for it every `ASK_S` seconds. So a new
 token works within seconds. A withdrawn one stops working within seconds, and its connections are closed. If the
 controllers do not answer, a peer goes on with the last list, which it also keeps in its directory. After
-`UNHEARD_S` it says so.
+`UNHEARD_S` it says so. `shardkv.peer.standing` says which controllers it believes.
 """
 
 from __future__ import annotations
@@ -15,14 +15,13 @@ from typing import Any, NamedTuple
 
 import trio
 
-from shardkv.client.group_caller import GroupCaller
-from shardkv.client.router import TOKENS
 from shardkv.errors import Refused, Unavailable
+from shardkv.peer.standing import Standing
 from shardkv.peer.status import UNHEARD_S
-from shardkv.protocol import Code, checked_int
+from shardkv.protocol import checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
-from shardkv.replies import Reply, decode_reply
+from shardkv.replies import Reply
 
 ASK_S = 2.0
 """How often a peer asks for the list, in seconds."""
@@ -71,9 +70,9 @@ def grants_of(reply: Reply) -> tuple[Grant, ...]:
 class TokenWatch:
     """Keeps one peer's list of tokens up to date. Calls `changed` after each change."""
 
-    def __init__(self, access: Access, controllers: GroupCaller, directory: Path, changed: Callable[[], None]) -> None:
+    def __init__(self, access: Access, standing: Standing, directory: Path, changed: Callable[[], None]) -> None:
         self._access = access
-        self._controllers = controllers
+        self._standing = standing
         self._file = directory / FILE
         self._changed = changed
         self._grants: tuple[Grant, ...] = ()
@@ -101,12 +100,11 @@ class TokenWatch:
             await trio.sleep(ASK_S)
 
     async def _ask(self) -> str:
-        """Get the list. Returns why that has failed, or ""."""
+        """Get the list. Returns why that has failed, or "". Raises `Retired`."""
         try:
-            reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=ASK_S), 1)
-            if reply.code is not Code.OK:
-                return f"they answer {reply.code.name}"
-            self._take(grants_of(reply))
+            if self._standing.is_outdated:
+                self._take(())
+            await self._standing.ask(lambda tokens: self._take(checked_grants(tokens)), ASK_S)
         except (Unavailable, Refused, CodecError) as error:
             return str(error) or type(error).__name__
         self._heard = trio.current_time()

@@ -528,7 +528,7 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.ctrler.controller",
-                "            for num in range(cleanup.num + 1, current + 1):\n",
+                "            for num in self.repairs().numbers(cleanup.num + 1, current, current):\n",
                 "            for num in range(cleanup.num + 1, min(cleanup.num + 1, current) + 1):\n",
             ),
             Edit(

@@ -47,7 +47,7 @@ def quick(run: Runner) -> None:
     finally:
         run("down --json")
     run("get k", "no peer runs")
-    for part in (_files, _accidents, _checks, _served, _settings, _pytest, _help):
+    for part in (_files, _accidents, _disasters, _checks, _served, _settings, _pytest, _help):
         part(run)
 
 
@@ -229,6 +229,20 @@ def _accidents(run: Runner) -> None:
     (found,) = run("inspect verify flipped-bit --json", "something is wrong")
     damaged = next(place for place in found if found[place])
     run(f"inspect repair flipped-bit/{Path(damaged).name} repaired --unsafe --json")
+
+
+def _disasters(run: Runner) -> None:
+    try:
+        run("up --detach --ctrl-peers 1 --groups 2 --replicas 1 --shards 2 --dir hit")
+        for name in ("server-0-0", "server-2-0"):
+            run(f"peer kill {name} --dir hit")
+        run("ctrl renew --yes --dir hit --json")
+        run("ctrl rebuild --lost 2 --dir hit --json")
+        run("recover 2 --from hit/server-2-0 --dir hit", "not agreed")
+        run("recover 2 --from hit/server-2-0 --yes --dir hit --json")
+        run("ctrl history --dir hit --json")
+    finally:
+        run("down --dir hit")
 
 
 def _checks(run: Runner) -> None:

@@ -221,7 +221,7 @@ async def find_routes(controllers: tuple[str, ...]) -> Routes:
             reply = await GroupCaller(rpc, 0, controllers, rng=Random()).call(QUERY, [None], deadline_s=FIND_S)
             if reply[0] != Code.OK:
                 raise LoadError(f"the controllers refused a query: {reply!r:.100}")
-            routing = decode_routing(reply[1:])
+            routing = decode_routing(reply[1:4])
             owners = routing.current.shards
             servers: dict[int, list[str]] = {}
             for gid in sorted(set(owners)):

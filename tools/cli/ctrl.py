@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.tools.cli.common import Group, client_options, one_line_errors, put_out, run, seeds_of
+from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
 
 if TYPE_CHECKING:
-    from shardkv.ctrler.api import ControllerClient
+    from shardkv.ctrler.api import ControllerClient, PastConfig, Repair
     from shardkv.tools.cluster.settings import GroupSpec
 
 
@@ -47,6 +48,10 @@ def ctrl() -> None:
     \b
     Example: shardkv ctrl query
     """
+
+
+ctrl.add_command(rebuild)
+ctrl.add_command(renew)
 
 
 @ctrl.command()
@@ -122,21 +127,33 @@ def history(
 ) -> None:
     """List all configurations with their times.
 
-    Each line has the number, when the change began (UTC), how long it took, and which group owned which shard.
+    Each line has the number, when the change began (UTC), how long it took, and which group owned which shard. A rebuild
+    and a recovery have a second line that says what was done. They may skip some numbers.
 
     \b
     Example: shardkv ctrl history
-    --json: one object per configuration: num, begun_ms, in_force_ms, request, config.
+    --json: one object per configuration: num, begun_ms, in_force_ms, request, config, repair (rebuild, recovery or null),
+    note.
     """
-    for past in ask_controllers(
-        folder, connect, lambda client: client.history(first, last, deadline_s=deadline or QUERY_DEADLINE_S)
-    ):
+
+    async def work(client: ControllerClient) -> tuple[list[PastConfig], dict[int, Repair]]:
+        from shardkv.ctrler.api import repairs
+
+        pasts = await client.history(first, last, deadline_s=deadline or QUERY_DEADLINE_S)
+        return pasts, {one.num: one for one in (await repairs(client, deadline or QUERY_DEADLINE_S))[0]}
+
+    pasts, made = ask_controllers(folder, connect, work)
+    for past in pasts:
+        repair = made.get(past.config.num)
         if as_json:
-            row = {"num": past.config.num, "begun_ms": past.begun_ms, "in_force_ms": past.in_force_ms}
+            row: dict[str, Any] = {"num": past.config.num, "begun_ms": past.begun_ms, "in_force_ms": past.in_force_ms}
+            row |= {"repair": repair and repair.kind, "note": repair.text if repair else ""}
             put_out({**row, "request": past.request.hex(), "config": past.config.to_json()})
             continue
         when = datetime.fromtimestamp(past.begun_ms / 1000, UTC).isoformat(timespec="milliseconds")
         click.echo(f"{past.config.num:>4} {when} {past.in_force_ms - past.begun_ms:>6} ms  {past.config.to_json()}")
+        if repair is not None:
+            click.echo(f"     {repair.text}")
 
 
 def _carry_out(
@@ -172,7 +189,7 @@ async def _name_silent_groups(client: ControllerClient) -> None:
         await trio.sleep(SILENT_S)
         with suppress(KvError):  # if the controllers are silent, the change itself says so
             steps = (await client.status())["steps"]
-            silent = {gid for _, step, gid, age in steps if age >= SILENT_S and step != "copy"}
+            silent = {gid for _, step, gid, age in steps if age >= SILENT_S and step not in ("copy", "recover")}
             for gid in sorted(silent - named):
                 warn(f"the change waits for group {gid}: are all its peers running?")
             named |= silent
@@ -194,13 +211,21 @@ def join(
     --json: num (of the configuration that it made).
     """
     known = _checked(addresses) or _known_addresses(folder, gid)
-    _carry_out(lambda client, limit: _take_in(client, gid, known, limit), folder, connect, deadline, as_json)
+    place = folder if connect is None else None
+    _carry_out(lambda client, limit: _take_in(client, gid, known, limit, place), folder, connect, deadline, as_json)
 
 
-async def _take_in(client: ControllerClient, gid: int, addresses: tuple[str, ...], limit: float) -> int:
+async def _take_in(
+    client: ControllerClient, gid: int, addresses: tuple[str, ...], limit: float, folder: Path | None
+) -> int:
     """Join. If there is no configuration yet, this group makes the first one."""
-    change = client.join if (await client.query(deadline_s=limit)).num else client.init
-    return await change({gid: addresses}, deadline_s=limit)
+    from shardkv.tools.cluster.renewal import refuse_if_used
+
+    if (await client.query(deadline_s=limit)).num:
+        return await client.join({gid: addresses}, deadline_s=limit)
+    if folder is not None:
+        await refuse_if_used(folder, gid)
+    return await client.init({gid: addresses}, deadline_s=limit)
 
 
 def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ SECTIONS = {
         "watch": ("data:watch", "Show a key each time it changes."),
         "lock": ("lock:lock", "Run a command under a lock, so that it runs only once at a time."),
         "ctrl": ("ctrl:ctrl", "Show or change the configuration: which group owns which shard."),
+        "recover": ("recover:recover", "Bring back the shards of a group that has lost its majority."),
         "token": ("token:token", "Make, list and withdraw tokens: who may use the cluster, and how."),
         "init": ("serve:init", "Write the settings files of a cluster on several machines."),
         "serve": ("serve:serve", "Run one peer."),

@@ -633,20 +633,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def add_group(self, gid: int, replicas: int, limit_s: float = USABLE_S) -> None:
         """Start the peers of a group and let it join. The group is created if there is none. May be repeated."""
         with self.locked(there=True):
-            manifest = self.manifest
-            if not manifest.local or not manifest.published:
-                raise ClusterError(f"{self.folder}: not a running cluster on this machine: run `shardkv up`")
-            if gid not in manifest.groups:
-                Layout(replicas=replicas)
-                used = {parse_address(a)[1] for group in manifest.groups.values() for a in group.addresses}
-                ports = free_ports(replicas, frozenset(used))
-                manifest = manifest.with_group(gid, GroupSpec.fresh(tuple(f"127.0.0.1:{port}" for port in ports)))
-            manifest = manifest.with_group(gid, replace(manifest.groups[gid], active=True))
-            write_manifest(self.folder, manifest)
-            manifest = self.prepare(Layout())
-            report = UpReport()
-            for name in manifest.names(gid):
-                self.start_one(name, report)
+            manifest, report = self._start_group(gid, replicas)
             async with network(manifest.cluster, manifest.token) as rpc:
                 try:
                     with trio.fail_after(limit_s):
@@ -657,6 +644,24 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                             await client.join({gid: manifest.groups[gid].addresses})
                 except trio.TooSlowError:
                     raise ClusterError(f"group {gid} has not joined after {limit_s:.0f} s") from None
+
+    def _start_group(self, gid: int, replicas: int) -> tuple[Manifest, UpReport]:
+        """Start the peers of a group, which is created if there is none. The caller must hold the lock."""
+        manifest = self.manifest
+        if not manifest.local or not manifest.published:
+            raise ClusterError(f"{self.folder}: not a running cluster on this machine: run `shardkv up`")
+        if gid not in manifest.groups:
+            Layout(replicas=replicas)
+            used = {parse_address(a)[1] for group in manifest.groups.values() for a in group.addresses}
+            ports = free_ports(replicas, frozenset(used))
+            manifest = manifest.with_group(gid, GroupSpec.fresh(tuple(f"127.0.0.1:{port}" for port in ports)))
+        manifest = manifest.with_group(gid, replace(manifest.groups[gid], active=True))
+        write_manifest(self.folder, manifest)
+        manifest = self.prepare(Layout())
+        report = UpReport()
+        for name in manifest.names(gid):
+            self.start_one(name, report)
+        return manifest, report
 
     async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:
         """Let a group leave, then end its peers. The directories stay, so it can be added again. May be repeated."""

@@ -30,7 +30,7 @@ from typing import Any
 
 import trio
 
-from shardkv.places import log_file, pid_file
+from shardkv.places import PEER_PREFIX, log_file, pid_file
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
@@ -412,5 +412,6 @@ def data_lost_text(name: str, directory: Path) -> str:
     """The message about a peer whose data directory is missing or empty."""
     return (
         f"{name}: its data directory {directory} is missing or empty. If you have it, put it back as it was. If it is lost, "
-        f"run `shardkv peer replace {name} --dir {directory.parent}`"
+        f"run `shardkv peer replace {name} --dir {directory.parent}`, or if most of its group are lost, "
+        f"`shardkv {'ctrl rebuild' if name.startswith(f'{PEER_PREFIX}0-') else 'recover'}`"
     )

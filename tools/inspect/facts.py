@@ -58,7 +58,8 @@ class Shard(NamedTuple):
 
 class Stage(NamedTuple):
     """The controllers' records as of a position. `posted` is the number of the last change, and `open` are the shards
-    that are not where it wants them. `groups` has the number of peers of each group in the current configuration."""
+    that are not where it wants them. `groups` has the number of peers of each group in the current configuration.
+    `repairs` are the (kind, number, text) of the rebuilds and recoveries in force (`shardkv.ctrler.repairs`)."""
 
     at: LogId
     current: int
@@ -66,6 +67,9 @@ class Stage(NamedTuple):
     cancelled: bool
     open: tuple[int, ...]
     groups: Mapping[int, int]
+    epoch: int = 0
+    retired: frozenset[int] = frozenset()
+    repairs: tuple[tuple[str, int, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -96,6 +100,7 @@ class Facts:
     moves: Mapping[int, tuple[int, bool]] = field(default_factory=dict)
     stages: tuple[Stage, ...] | None = None
     changes: tuple[tuple[int, int, int, int], ...] = ()
+    epoch: int = 0
 
     def has_removed(self, peer: int) -> bool:
         """Whether the removal of this peer is committed here."""
@@ -112,11 +117,14 @@ class Facts:
                 one["cancelled"],
                 tuple(one["open"]),
                 dict(one["groups"]),
+                one.get("epoch", 0),
+                frozenset(one.get("retired", ())),
+                tuple(map(tuple, one.get("repairs", ()))),
             )
             for one in row.get("stages", ())
         ]
         plain: Row = {
-            key: row[key] for key in ("running", "base", "boot", "next_id", "mode", "state_hash") if key in row
+            key: row[key] for key in ("running", "base", "boot", "next_id", "mode", "state_hash", "epoch") if key in row
         }
         plain |= {key: LogId(*row[key]) for key in ("recover_to", "highest", "applied") if key in row}
         plain |= {key: tuple(map(tuple, row.get(key, ()))) for key in ("members", "learners", "leaders", "changes")}

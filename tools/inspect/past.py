@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.protocol import Command, Expire, KeyCommand, RaiseFloor, Transact
+from shardkv.protocol import Command, Expire, KeyCommand, ListShards, RaiseFloor, Transact
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Operation, SessionRefusal
@@ -203,7 +203,7 @@ class Past:
 
 def shard_for(command: Command, shards: int) -> int | None:
     """The shard of a command. None if it is for all of them."""
-    if isinstance(command, Expire | RaiseFloor):
+    if isinstance(command, Expire | RaiseFloor | ListShards):
         return None
     return shard_of(command.key, shards) if isinstance(command, KeyCommand) else command.shard
 

@@ -14,10 +14,11 @@ from typing import NamedTuple
 from shardkv.tools.inspect.cross_check import Group
 from shardkv.tools.inspect.facts import Facts, Shard, Stage
 from shardkv.tools.inspect.findings import Finding, listed
-from shardkv.tools.inspect.words import named
+from shardkv.tools.inspect.words import named, safe
 
 ALL_BACK = "the directories of the whole group were put back from old copies"
 NEWEST = "Do not start the cluster. Put the newest directories of {0} back, or those of all groups from one backup."
+REBUILD = "If they are lost, run `shardkv ctrl renew` and `shardkv ctrl rebuild`."
 
 
 class InForce(NamedTuple):
@@ -67,7 +68,7 @@ def shard_check(groups: Mapping[int, Group], known: InForce | None) -> Iterator[
     """The faults between the groups of a cluster."""
     shards = {gid: _stored(group) for gid, group in groups.items() if gid}
     if 0 in groups:
-        yield from _old_controllers(groups[0], shards)
+        yield from list(_before_a_rebuild(groups)) or _old_controllers(groups[0], shards)
     duties = _duties(known, shards)
     for gid in shards:
         peers = witnesses(groups[gid])
@@ -134,8 +135,33 @@ def _old_controllers(controllers: Group, shards: Mapping[int, Mapping[int, Shard
         text = f"the controllers are older than the groups: they know no change after {posted}"
         evidence = tuple(f"group {gid} has done a step of change {num}" for gid, num in ahead.items() if num > posted)
         suspects = tuple(disk.label for disk in controllers.disks)
-        advice = NEWEST.format("the controllers")
+        advice = f"{NEWEST.format('the controllers')} {REBUILD}"
+        cause = ALL_BACK if posted else "the controllers are new, and wait for `shardkv ctrl rebuild`"
+        yield Finding("fault", "old-group", controllers.place, text, suspects, evidence, cause, advice)
+
+
+def _before_a_rebuild(groups: Mapping[int, Group]) -> Iterator[Finding]:
+    """Controllers of a lower epoch than a group has seen, whatever their numbers."""
+    controllers = groups[0]
+    epoch = max((stage.epoch for facts in witnesses(controllers) for stage in facts.stages or ()), default=None)
+    later = [
+        gid for gid, group in groups.items() if epoch is not None and any(log.facts.epoch > epoch for log in group.logs)
+    ]
+    if later:
+        text = "the controllers are older than the last rebuild: the groups refuse them"
+        evidence = tuple(f"group {gid} has obeyed controllers of a later epoch" for gid in later)
+        suspects = tuple(disk.label for disk in controllers.disks)
+        advice = f"{NEWEST.format('the controllers')} {REBUILD}"
         yield Finding("fault", "old-group", controllers.place, text, suspects, evidence, ALL_BACK, advice)
+
+
+def repair_notes(known: InForce | None, place: str) -> Iterator[Finding]:
+    """The rebuilds and recoveries, and the groups that were given up."""
+    if known is not None:
+        for kind, num, text in known.stage.repairs:
+            yield Finding("note", kind, place, f"configuration {num}: {safe(text)}")
+        for gid in sorted(known.stage.retired):
+            yield Finding("note", "given-up", f"group {gid}", "it was given up: its directories are not checked")
 
 
 def change_notes(groups: Mapping[int, Group], known: InForce | None) -> Iterator[Finding]:

@@ -15,9 +15,11 @@ from pathlib import Path
 
 from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change, unpack_config, unpack_past
+from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.machine import versioned
+from shardkv.machine.group_machine import stored_epoch
 from shardkv.machine.shards import State, brought_by, scope_of
-from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, Revoke, decode_command
+from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, Revoke, decode_command, split_epoch
 from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import (
@@ -61,7 +63,7 @@ class Unapplied:
         elif entry.kind is EntryKind.COMMAND and MAY_MOVE(entry.data):
             with suppress(CodecError):  # it had no effect
                 for operation in decode_operations(entry.data):
-                    if operation.command.startswith(MOVES):
+                    if split_epoch(operation.command)[1].startswith(MOVES):
                         self._step(operation.command)
 
     def _step(self, data: bytes) -> None:
@@ -114,7 +116,7 @@ def facts(peer: OpenPeer, view: View, unapplied: Unapplied | None = None) -> Row
         if applied.index < found["base"]:
             return found  # the log does not continue the state
     if peer.stamp.gid:
-        found["shards"] = list(_shards(view))
+        found |= {"shards": list(_shards(view)), "epoch": stored_epoch(view.state)}
     elif peer.is_controller:
         with suppress(CodecError):  # the keys of a kvsrv need not be records of the configuration
             found |= _configurations(view, applied)
@@ -226,21 +228,22 @@ def _configurations(view: View, applied: LogId) -> Row:
             row = versioned.live_row(player.view, scope, key.encode(), 0)
             return None if row is None else row.value
 
-        records = value(CURRENT), value(NEXT)
+        records = value(CURRENT), value(NEXT), value(REPAIRS)
         stages = [{"at": applied, **_stage(*records)}]
         intent = None if view.log is None else read_intent(view.log)
         if view.log is not None and (intent is None or intent[0] != applied):
             for entry in read_entries(view.log, applied.index + 1):
                 player.play(entry)
-                if records != (records := (value(CURRENT), value(NEXT))):
+                if records != (records := (value(CURRENT), value(NEXT), value(REPAIRS))):
                     stages.append({"at": entry.id, **_stage(*records)})
         last = stages[-1]["current"]
         past = ((num, value(config_key(num))) for num in range(max(last - CHANGES_MAX, 1), last + 1))
         owners = ((num, unpack_past(record).config.shards) for num, record in past if record is not None)
-        return {"stages": stages, "changes": list(_changes(owners))}
+        return {"stages": stages, "changes": list(_changes(owners, unpack_repairs(records[2])))}
 
 
-def _stage(current: bytes | None, following: bytes | None) -> Row:
+def _stage(current: bytes | None, following: bytes | None, repairs: bytes | None) -> Row:
+    past = unpack_repairs(repairs)
     config = None if current is None else unpack_config(current)
     change = None if following is None else unpack_change(following)
     num, shards = (0, ()) if config is None else (config.num, config.shards)
@@ -251,16 +254,20 @@ def _stage(current: bytes | None, following: bytes | None) -> Row:
         "cancelled": change is not None and bool(change.cancelled),
         "open": [shard for shard, gid in enumerate(asked) if gid != (shards[shard] if shards else NOBODY)],
         "groups": [] if config is None else [[gid, len(names)] for gid, names in config.groups.items()],
+        "epoch": past.epoch,
+        "retired": sorted(past.retired),
+        "repairs": [[one.kind, one.num, one.text] for one in past.until(num).made],
     }
 
 
-def _changes(owners: Iterator[tuple[int, tuple[int, ...]]]) -> Iterator[tuple[int, int, int, int]]:
+def _changes(owners: Iterator[tuple[int, tuple[int, ...]]], repairs: Repairs) -> Iterator[tuple[int, int, int, int]]:
     """(number of the change, shard, old group, new group) for each move. A shard that is where it was in the oldest of
-    these configurations counts as given by change 1: whichever did it, its number is not lower."""
+    these configurations counts as given by change 1: whichever did it, its number is not lower. So does one that a
+    rebuild or a recovery has given: it may have been there before."""
     before: tuple[int, ...] = ()
     for num, shards in owners:
         for shard, gid in enumerate(shards):
             old = before[shard] if before else NOBODY
             if gid != old:
-                yield num if before else 1, shard, old, gid
+                yield num if before and repairs.of(num) is None else 1, shard, old, gid
         before = shards

@@ -29,7 +29,7 @@ from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
 from shardkv.tools.inspect.last_words import Death, last_words
 from shardkv.tools.inspect.reader import ask, read_each
-from shardkv.tools.inspect.words import Row, clock, named, ranges, span
+from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 
 
 @dataclass
@@ -44,6 +44,7 @@ class PeerTrace:
     stored: list[Row] = field(default_factory=list)
     current: list[Row] = field(default_factory=list)
     gaps: list[Row] = field(default_factory=list)
+    repairs: list[Row] = field(default_factory=list)
     deaths: Sequence[Death] = ()
     place: Path | None = None
 
@@ -69,7 +70,8 @@ class Event:
 
     `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is. `kind` is one of start
     stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
-    unfinished move error journal clock. `other` is the peer that was voted for or followed, `index` that of the entry. A
+    unfinished move rebuild recovery error journal clock.
+    `other` is the peer that was voted for or followed, `index` that of the entry. A
     crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one.
     """
 
@@ -94,7 +96,7 @@ def read_trace(place: Path) -> PeerTrace:
     answers = ask("trace", place)
     trace = PeerTrace(next(answers), place=place)
     kinds = {"journal": trace.journal, "run": trace.runs, "stored": trace.stored, "current": trace.current}
-    kinds["gap"] = trace.gaps
+    kinds |= {"gap": trace.gaps, "repair": trace.repairs}
     words = last_words(place)
     trace.deaths = words.deaths if words and place.name == trace.name else ()
     for answer in answers:
@@ -201,6 +203,10 @@ def _changes(controller: PeerTrace, traces: Sequence[PeerTrace], end_ms: int) ->
     logged = {(one.row["record"], one.row["num"]) for one in config_writes(traces)}
     for config in configurations(traces):
         num = config.num
+        if config.repair:
+            yield _event(
+                controller, config.posted_ms or end_ms, config.repair, 0, f"configuration {num}: {config.note}"
+            )
         if config.posted_ms and config.source != "log":
             yield _event(
                 controller, config.posted_ms, "config", 0, f"configuration {num} is posted: {_owners(config.shards)}"
@@ -374,6 +380,8 @@ def _entry(told: Row) -> tuple[str, str] | None:
             learners = ranges(peer for peer, _ in told["learners"])
             members = f"the voters are the peers {voters}" + (f", learners {learners}" if learners else "")
             return "members", f"{members}, at level {told.get('level', 1)}"  # version 0.1.0 does not tell it
+        case "epoch":
+            return "rebuild", f"obeys rebuilt controllers from now on, and no older ones (epoch {told['epoch']})"
         case "move":
             return (
                 "move",
@@ -446,6 +454,8 @@ class Configuration:
 
     `finished`: it is or was in force. `cancelled` says why the change was cancelled, "" if it was not, and `cancelled_ms`
     when. `stayed` are the shards that it did not move then, as far as that is known.
+
+    `repair` is "rebuild" or "recovery" if it comes from one, and `note` then says what was done.
     """
 
     num: int
@@ -464,6 +474,8 @@ class Configuration:
     cancelled: str = ""
     cancelled_ms: int | None = None
     stayed: list[int] = field(default_factory=list)
+    repair: str = ""
+    note: str = ""
 
 
 def configurations(traces: Sequence[PeerTrace]) -> list[Configuration]:
@@ -478,6 +490,10 @@ def configurations(traces: Sequence[PeerTrace]) -> list[Configuration]:
     for change in (one["next"] for trace in traces for one in trace.current if one.get("next")):
         _last_change(change, found)
     ordered = [found[num] for num in sorted(found)]
+    records = [one for trace in traces for one in trace.repairs]  # one that was never posted leaves the record again
+    for kind, num, text in max(records, key=lambda one: (one["term"], one["index"]), default={"made": ()})["made"]:
+        if num in found:
+            found[num].repair, found[num].note = kind, safe(text)
     steps = _steps(traces)
     before: Configuration | None = None
     for config in ordered:

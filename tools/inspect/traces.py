@@ -16,6 +16,8 @@ Then come, for a peer with a log:
         gap      index term time_ms text                 entries that cannot be read
         current  num next                                controllers: the configuration in force, the stored record next
         stored   num shards groups request time_ms end_ms why                        controllers: an old configuration
+        repair   index term made                         controllers: [[kind, num, text] ...] of rebuilds and recoveries
+        epoch    index term time_ms epoch                groups: the first command of rebuilt controllers
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ from shardkv.ctrler.config_store import (
     unpack_outcome,
     unpack_past,
 )
+from shardkv.ctrler.repairs import REPAIRS, unpack_repairs
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.protocol import (
@@ -46,15 +49,18 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     KeyCommand,
+    ListShards,
     Put,
     RaiseFloor,
     Revoke,
     decode_command,
+    encode_command,
+    split_epoch,
 )
 from shardkv.raftlog.codec import CodecError, array, loads, pack_membership, unpack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
-from shardkv.raftlog.storage import read_base, read_journal
-from shardkv.raftlog.types import Entry, EntryKind, Membership
+from shardkv.raftlog.storage import read_applied, read_base, read_journal
+from shardkv.raftlog.types import ZERO, Entry, EntryKind, Membership
 from shardkv.store.engine import StoreError
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect import info
@@ -64,6 +70,7 @@ from shardkv.tools.inspect.readable import Gap, indexes, readable_entries
 from shardkv.tools.inspect.survey import MAY_MOVE, log_shape
 from shardkv.tools.inspect.words import Row
 
+_LIST = encode_command(ListShards())
 BATCH = 512
 """Rows of a sketch in one object."""
 PAST = config_key(0)[: -len("0" * 15)].encode()
@@ -165,7 +172,7 @@ def _told(entry: Entry, gid: int) -> Iterator[Row]:
             case EntryKind.MEMBERSHIP:
                 voters, learners = pack_membership(unpack_membership(loads(entry.data)))[:2]
                 yield {"type": "members", "voters": voters, "learners": learners, "level": entry.level}
-            case EntryKind.COMMAND if gid == 0 or MAY_MOVE(entry.data):
+            case EntryKind.COMMAND if gid == 0 or MAY_MOVE(entry.data) or _LIST in entry.data:
                 for operation in decode_operations(entry.data):
                     yield from _command(operation, gid)
 
@@ -175,12 +182,16 @@ def _command(operation: Operation, gid: int) -> Iterator[Row]:
         command = decode_command(operation.command)
         if isinstance(command, KeyCommand):
             if gid == 0 and isinstance(command, Put):
+                if command.key == REPAIRS.encode():
+                    yield _repairs(command.value)
                 client = {"client": f"{operation.client:016x}" if operation.client else None, "seq": operation.seq}
                 yield from (
                     {"type": "config", **found, **client, "version": command.version} for found in _record(command)
                 )
             return
-        if isinstance(command, Expire | RaiseFloor):
+        if isinstance(command, ListShards) and (epoch := split_epoch(operation.command)[0]):
+            yield {"type": "epoch", "epoch": epoch}
+        if isinstance(command, Expire | RaiseFloor | ListShards):
             return
         found: Row = {"type": "move", "shard": command.shard, "num": command.num}
         match command:
@@ -208,6 +219,10 @@ def _record(command: Put) -> Iterator[Row]:
         yield {"record": "past", **_config(past.config), "request": past.request.hex()}
 
 
+def _repairs(value: bytes) -> Row:
+    return {"type": "repair", "made": [[one.kind, one.num, one.text] for one in unpack_repairs(value).made]}
+
+
 def _change(value: bytes) -> Row:
     change = unpack_change(value)
     steps = {
@@ -228,6 +243,10 @@ def _stored(peer: OpenPeer) -> Iterator[Row]:
         scope = scope_of(0, view.machine.record(view.state, 0))
         change = versioned.live_row(view.state, scope, NEXT.encode(), 0)
         yield {**current, "next": change and _change(change.value)}
+        repairs = versioned.live_row(view.state, scope, REPAIRS.encode(), 0)
+        if repairs is not None:
+            at = ZERO if peer.is_kvsrv else read_applied(view.meta)[0]
+            yield {**_repairs(repairs.value), "term": at.term, "index": at.index}
         start = scope + PAST
         for key, payload in versioned.rows_from(view.state, scope, start, prefix_stop(start)):
             past = unpack_past(versioned.decode_row(scope, key, payload).value)

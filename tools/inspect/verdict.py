@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import get_args
@@ -26,7 +27,7 @@ from shardkv.tools.inspect.gather import Progress, examine, read_again, survey
 from shardkv.tools.inspect.last_words import LastWords, last_words
 from shardkv.tools.inspect.member_check import Members, absent, sort_out
 from shardkv.tools.inspect.scope import Scope, scope_of
-from shardkv.tools.inspect.shard_check import InForce, change_notes, in_force, shard_check, witnesses
+from shardkv.tools.inspect.shard_check import InForce, change_notes, in_force, repair_notes, shard_check, witnesses
 from shardkv.tools.inspect.words import Row
 
 SPOOL_BYTES = 1 << 20
@@ -47,6 +48,9 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
         disks = examine(scope.places, spool, progress)
         members = sort_out(disks, scope)
         known = in_force(members.groups.get(0))
+        if known is not None and known.stage.retired:
+            disks, scope = _without(known.stage.retired, disks, scope, members.cluster)
+            members = sort_out(disks, scope)
         between = list(_between(members, known))
         if between and any(disk.facts and disk.facts.running for disk in disks):
             read_again(disks)
@@ -59,7 +63,7 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     found += _own_logs(disks, members.groups.values(), words, between)
     for group in members.groups.values():
         found = without_a_majority(group, found)
-    found += [*_unchecked(scope, members, found), *change_notes(members.groups, known)]
+    found += [*_unchecked(scope, members, found), *change_notes(members.groups, known), *repair_notes(known, "group 0")]
     found += peer_check.crashes(members.groups.values(), len(disks))
     faulty = {one.place for one in between}
     found += (
@@ -75,6 +79,19 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     cluster = None if members.cluster == NO_CLUSTER else members.cluster
     peers = tuple(_seen(disk, _group_of(disk, members)) for disk in disks)
     return Verdict(result, cluster, known.stage.current if known else None, peers, tuple(found)), disks
+
+
+def _without(retired: frozenset[int], disks: list[Disk], scope: Scope, cluster: str | None) -> tuple[list[Disk], Scope]:
+    """Leave out the groups that were given up: nothing depends on their directories."""
+
+    def is_retired(disk: Disk) -> bool:
+        named = split_name(disk.place.name)
+        if named is not None:
+            return named[0] in retired
+        return disk.owner is not None and disk.owner.cluster == cluster and disk.owner.gid in retired
+
+    lost = tuple(path for path in scope.lost if (split_name(path.name) or (0,))[0] not in retired)
+    return [disk for disk in disks if not is_retired(disk)], replace(scope, lost=lost)
 
 
 def _between(members: Members, known: InForce | None) -> Iterator[Finding]:

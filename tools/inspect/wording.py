@@ -33,6 +33,7 @@ from shardkv.protocol import (
     Install,
     InstallChunk,
     Keep,
+    ListShards,
     Put,
     RaiseFloor,
     Revoke,
@@ -190,6 +191,8 @@ def _move(command: Command) -> str:
             return f"keep shard {shard} here (change {num} is cancelled)"
         case Revoke(shard, num):
             return f"revoke shard {shard}, even if it is served here (change {num})"
+        case ListShards():
+            return "listshards for a rebuild or a recovery"
         case RaiseFloor(floor):
             return f"give out only versions above {floor}"
     return ""
@@ -217,9 +220,9 @@ class _Records:
     """Words for the records of `shardkv.ctrler.config_store`. It remembers what they held before."""
 
     def __init__(self) -> None:
-        from shardkv.ctrler import config_store  # which loads Trio
+        from shardkv.ctrler import config_store, repairs  # which loads Trio
 
-        self._store = config_store
+        self._store, self._repairs = config_store, repairs
         self._change: config_store.Change | None = None
         self._current: ShardConfig | None = None
         self._versions: dict[bytes, int] = {}
@@ -256,6 +259,10 @@ class _Records:
         if key == store.TOKENS:
             grants = (f"{grant.name} ({grant.role.name.lower()})" for grant in store.unpack_grants(value))
             return f"tokens are now: {', '.join(grants) or 'none'}"
+        if key == self._repairs.REPAIRS:
+            epoch, retired, _, made = self._repairs.unpack_repairs(value)
+            last = f"; the last one is change {made[-1].num}, {made[-1].text}" if made else ""
+            return f"repairs: epoch {epoch}, given up: {named('group', retired) if retired else 'no group'}{last}"
         if kind == "config":
             return f"change {store.unpack_past(value).config.num} recorded in the history"
         if kind == "request":

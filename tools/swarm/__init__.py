@@ -11,6 +11,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     returning   a last phase of some worlds: a peer comes back while clients write
     downtime    another one: clocks are corrected, and a group is down or suspended
     outage      three more: controllers are gone, or a shard has forgotten sessions
+    rebuilding  the very last one: the controllers are lost and rebuilt, and the old ones come back
     campaign    plays many seeds
     story       shows one seed to people
 """

@@ -45,6 +45,7 @@ from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
 from shardkv.tools.swarm.nemesis import Nemesis
 from shardkv.tools.swarm.outage import Outage, outages_of
+from shardkv.tools.swarm.rebuilding import Rebuilding, has_rebuild
 from shardkv.tools.swarm.recipes import Recipes
 from shardkv.tools.swarm.returning import Returning, chosen
 from shardkv.tools.swarm.shape import Shape, draw, features
@@ -229,6 +230,7 @@ class Run:
                 await self._drill()
                 await self._downtime()
                 await self._outages()
+                await self._rebuild()
                 self._check_end()
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
             raise self._missing(f"at {self.world.now():.0f} virtual s") from None
@@ -356,6 +358,15 @@ class Run:
         for what in outages_of(self.shape):
             phase = Outage(self.nemesis, self.cluster._controller().controller, self.world.rng(what))
             await self._in_time(f"calls end when {what}", partial(phase.run, what))
+
+    async def _rebuild(self) -> None:
+        """See `shardkv.tools.swarm.rebuilding`."""
+        if has_rebuild(self.shape):
+            phase = Rebuilding(self.nemesis, self.clients, self.world.rng("rebuild"))
+            await self._in_time("the controllers are rebuilt", phase.rebuild)
+            await self._in_time("the old controllers have tried their luck", phase.bring_the_old_back)
+            await self._in_time("the new controllers have moved a shard", phase.go_on)
+            await self._in_time("every key can be read and written after the rebuild", self._use_every_key)
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]

@@ -187,7 +187,7 @@ def config_history(directories: Sequence[Path], as_json: bool) -> None:
     \b
     Example: shardkv inspect config-history shardkv-data
     --json: one object per configuration: num posted_ms in_force_ms request client seq source committed groups shards
-    finished cancelled (why, or "") cancelled_ms stayed moves_known
+    finished cancelled (why, or "") cancelled_ms stayed moves_known repair note
     moves [{shard source target freeze_ms copy_ms install_ms delete_ms rows}].
     """
     traces, worst = _traces(directories)
@@ -209,6 +209,8 @@ def _config_lines(config: Configuration) -> Iterator[str]:
     yield f"configuration {config.num}: posted {clock(config.posted_ms)}, {took}, from the {config.source}{sure}"
     by = f"request {config.request}" if config.request else "no request id"
     yield f"  by {by}" + (f", client {config.client}#{config.seq}" if config.client else "")
+    if config.repair:
+        yield f"  {config.note}"
     if config.cancelled:
         when = f" {clock(config.cancelled_ms)}" if config.cancelled_ms else ""
         stayed = f"; {named('shard', config.stayed)} did not move" if config.stayed else ""

@@ -27,7 +27,7 @@ from shardkv.tools.inspect.table import HEADER, Screen, Table
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
-KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens"]
+KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
 """The kinds of entries, those of the commands in them, and the other words that a line of the log may begin with."""
 FORMS = ("table", "jsonl", "json", "diag")
 

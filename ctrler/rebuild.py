@@ -1,0 +1,295 @@
+"""New controllers get their configuration from the groups: `shardkv ctrl rebuild`.
+
+1. **Ask** each group for its shards, through its log. If one is silent, or the answers leave a doubt, nothing has changed.
+2. **Begin an epoch**: ask again, in an epoch above all that were seen. From then on the groups refuse older controllers,
+   so these answers stay true.
+3. **Decide** who owns each shard (`decide`). A move that was under way is undone unless its target serves the shard.
+4. **Post** the result as a change that moves nothing. The cleanup tells the groups what to keep and to delete.
+
+**The rule**: nothing is guessed, and no rows are deleted unless a group has later ones. It can stop anywhere and begin again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple
+
+import trio
+
+from shardkv.config import NOBODY, ShardConfig
+from shardkv.ctrler.api import Addresses, Repair
+from shardkv.ctrler.config_store import CleanupTask
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.moves import ShardGroup
+from shardkv.ctrler.repairs import GAP, REBUILD, GroupInEpoch
+from shardkv.ctrler.upgrade import raise_group
+from shardkv.errors import Refused, Unavailable
+from shardkv.machine.shards import State
+from shardkv.places import peer_name
+from shardkv.protocol import Code, ListShards, encode_command
+from shardkv.raftlog.types import OPERATIONS_LEVEL
+from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, reason_of
+
+GROUP_S = 10.0
+"""How long a group may take to answer."""
+HEAR_S = 5.0
+"""How long to wait for groups that nobody has named. Their peers call every two seconds."""
+
+_COPIES = (State.SERVING, State.FROZEN)
+
+
+class Unclear(Refused):
+    """The groups that were asked do not show who owns a shard. `hints` has the addresses of others that they name."""
+
+    def __init__(self, why: str, hints: Mapping[int, tuple[str, ...]]) -> None:
+        super().__init__(why)
+        self.hints = hints
+
+
+def listed(word: str, numbers: Collection[int]) -> str:
+    """Such as "group 1" and "shards 0, 4, 5"."""
+    some = sorted(numbers)
+    more = f" and {len(some) - 20} more" * (len(some) > 20)
+    return f"{word}{'s' * (len(some) != 1)} {', '.join(map(str, some[:20]))}{more}"
+
+
+def need_level(level: int, what: str) -> None:
+    """Raise `Refused` unless the cluster's level has repairs."""
+    if level < OPERATIONS_LEVEL:
+        raise Refused(f"{what} needs level {OPERATIONS_LEVEL}, and the cluster is at {level}: run `shardkv upgrade`")
+
+
+async def holdings(group: ShardGroup) -> Holdings:
+    """What a group has, as of a new entry of its log. Raises `Unavailable`, `Refused`, `CodecError`."""
+    reply = decode_reply(await group.command(encode_command(ListShards()), deadline_s=GROUP_S), 3)
+    if reply.code is not Code.OK:
+        raise Refused(f"group {group.gid} does not list its shards: {reason_of(reply)}")
+    return holdings_of(reply)
+
+
+# --- who owns what ---------------------------------------------------------------------------------------------------
+
+
+@dataclass
+class Decision:
+    """The owner of each shard, and what the groups must be told. `orphans` are the shards that wait for a recovery, and
+    `undone` those whose move is undone."""
+
+    owners: list[int] = field(default_factory=list)
+    tasks: set[CleanupTask] = field(default_factory=set)
+    orphans: list[int] = field(default_factory=list)
+    undone: list[int] = field(default_factory=list)
+
+
+def decide(
+    shards: int, found: Mapping[int, Holdings], lost: Collection[int], retired: Collection[int] = ()
+) -> Decision:
+    """`retired` groups have no shards any more. Raises `Unclear`, and `Refused` if the groups contradict each other."""
+    decision = Decision()
+    unclear: list[int] = []
+    hints: dict[int, tuple[str, ...]] = {}
+    for shard in range(shards):
+        records = {gid: its.shards[shard] for gid, its in found.items() if shard in its.shards}
+        owner = _owner(shard, records, found.keys(), lost)
+        if owner is not None:
+            decision.owners.append(owner)
+            decision.tasks |= {
+                CleanupTask(gid, shard, record.num, keep=gid == owner)
+                for gid, record in records.items()
+                if record.state != State.DELETED and (gid, record.state) != (owner, State.SERVING)
+            }
+            decision.undone += [shard] * (records[owner].state == State.FROZEN)
+            continue
+        by_age = sorted(records.items(), key=lambda item: -item[1].num)
+        went = {gid: one.gid for gid, one in by_age if one.gid is not None and one.gid not in found}
+        unasked = {to: found[gid].addresses[to] for gid, to in went.items() if to not in (NOBODY, *lost, *retired)}
+        hints |= unasked
+        if lost and not unasked:
+            decision.owners.append(next((to for to in went.values() if to in lost), min(lost)))
+            decision.orphans.append(shard)
+        elif not lost and by_age and by_age[0][1].gid == NOBODY:  # the last group has left
+            decision.owners.append(NOBODY)
+        else:
+            unclear.append(shard)
+    if unclear:
+        asked = f"none of {listed('group', found)} has" if len(found) > 1 else "no group that was found has"
+        way = "start the group that has them, or name it with --lost GID"
+        raise Unclear(f"{asked} {listed('shard', unclear)}: {way}", hints)
+    return decision
+
+
+def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], lost: Collection[int]) -> int | None:
+    """The group that has the shard's last copy, None if that may be one that was not asked."""
+    copies = {gid: record for gid, record in records.items() if record.state in _COPIES}
+    if not copies:
+        return None
+    # Under one number, a source that was told to keep the shard comes before a target that serves it: an operator has
+    # given up that target's copy. A frozen source comes last.
+    owner = max(
+        copies, key=lambda gid: (copies[gid].num, copies[gid].state == State.SERVING, not copies[gid].came_with_num)
+    )
+    last = copies[owner]
+    for gid, other in copies.items():
+        given_up = other.num == last.num and other.came_with_num and not last.came_with_num
+        if gid != owner and other.state == State.SERVING and not given_up:
+            raise Refused(
+                f"groups {min(gid, owner)} and {max(gid, owner)} both have shard {shard}, since the changes "
+                f"{other.num} and {last.num}: stop the one whose keys are wrong, and name it with --lost GID"
+            )
+    if last.state == State.SERVING or last.gid == NOBODY:
+        return owner
+    if last.gid not in asked:
+        return None
+    # If the target has seen later changes, it may have served the shard and passed it on.
+    target = records.get(last.gid or NOBODY)
+    if target is None or target.num <= last.num:
+        return owner
+    passed_on = any(one.num > last.num and one.gid is not None and one.gid not in asked for one in records.values())
+    return None if lost or passed_on else owner
+
+
+# --- the rebuild -----------------------------------------------------------------------------------------------------
+
+
+class _Survey(NamedTuple):
+    found: dict[int, Holdings]
+    decision: Decision
+
+
+class Rebuild:
+    """One rebuild. `named` are the groups that the operator knows of, and `heard` those whose peers have called these
+    controllers. `lost` groups are not asked."""
+
+    def __init__(
+        self, controller: Controller, named: Addresses, heard: Addresses, lost: Collection[int], level: int
+    ) -> None:
+        self._controller = controller
+        self._named = named
+        self._heard = heard
+        self._hinted: dict[int, dict[str, str]] = {}
+        self._level = level
+        self._retired = controller.repairs().retired
+        self._lost = frozenset(lost)
+
+    async def run(self, request: bytes, now_ms: int) -> int:
+        """Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
+        controller = self._controller
+        need_level(self._level, "a rebuild")
+        current = (await controller.init_controller()).current
+        if (done := await controller.outcome_of(request)) is not None:
+            if done.cancelled:
+                raise Refused(done.cancelled)
+            return done.num
+        try:
+            self._check_wanted(current)
+            first = await self._survey(0)
+            epoch = _epoch_after(
+                [controller.repairs().epoch, *(one.epoch for one in first.found.values())], now_ms, request
+            )
+            await controller.change_repairs(lambda repairs: repairs._replace(epoch=epoch))
+            found, decision = await self._survey(epoch)
+        except Refused as refusal:
+            await controller.refuse(request, str(refusal))  # or a late repeat could succeed
+            raise
+        lost = self._lost if decision.orphans else frozenset()
+        # A recovery looks among the members for frozen copies of the shards that it brings back.
+        holders = {gid for gid, its in found.items() for shard in decision.orphans if _has_copy(its, shard)}
+        members = sorted({*decision.owners, *lost, *holders} - {NOBODY})
+        for gid, addresses in self._groups().items():
+            await controller.report(gid, addresses)
+        names = {gid: sorted(await controller.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
+        highest = max([current.num, *(one.num for its in found.values() for one in its.shards.values())])
+        config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(its) for gid, its in names.items()})
+        repair = Repair(REBUILD, current.num, config.num, tuple(sorted(lost)), self._story(found, members, decision))
+        await controller.change_tasks(lambda tasks: frozenset(decision.tasks))
+        retired = self._retired | (self._lost - lost)
+        await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
+        return await controller.repair(repair, config, request)
+
+    def _check_wanted(self, current: ShardConfig) -> None:
+        """A rebuild may be repeated at once, or while a group that it has left out is still a member."""
+        repairs = self._controller.repairs()
+        last = repairs.of(current.num)
+        again = (last is not None and last.kind == REBUILD) or (repairs.lost - repairs.retired) & current.groups.keys()
+        if current.num and not again:
+            raise Refused(
+                f"these controllers have configuration {current.num}, and a rebuild is for empty ones: "
+                "`shardkv ctrl renew` makes them"
+            )
+        self._lost |= self._retired & current.groups.keys()
+
+    def _groups(self) -> dict[int, dict[str, str]]:
+        """The addresses of all groups that are known so far. What a peer says itself counts most."""
+        gids = sorted({*self._named, *self._heard, *self._hinted} - self._retired)
+        return {
+            gid: {**(self._named.get(gid) or self._hinted.get(gid, {})), **self._heard.get(gid, {})} for gid in gids
+        }
+
+    async def _survey(self, epoch: int) -> _Survey:
+        """Ask all groups, also those that turn up meanwhile."""
+        found: dict[int, Holdings] = {}
+        until = trio.current_time() + HEAR_S
+        while True:
+            new = {gid: at for gid, at in self._groups().items() if gid not in found and gid not in self._lost}
+            found |= await self._ask(new, epoch)
+            if self._groups().keys() - found.keys() - self._lost:
+                continue
+            try:
+                return _Survey(found, decide(self._controller.shards, found, self._lost, self._retired))
+            except Unclear as unclear:
+                hints = unclear.hints
+                self._hinted |= {gid: {peer_name(gid, n): one for n, one in enumerate(at)} for gid, at in hints.items()}
+                if not hints and trio.current_time() >= until:
+                    raise
+                await trio.sleep(0.1)
+
+    async def _ask(self, groups: Addresses, epoch: int) -> dict[int, Holdings]:
+        found: dict[int, Holdings] = {}
+        refusals: list[Refused] = []
+
+        async def ask(gid: int) -> None:
+            group = self._controller.group_at(gid, tuple(groups[gid].values()))
+            try:
+                await raise_group(group, self._level, GROUP_S)
+                found[gid] = await holdings(GroupInEpoch(group, epoch))
+            except Unavailable:
+                pass
+            except Refused as refusal:
+                refusals.append(refusal)
+
+        async with trio.open_nursery() as nursery:
+            for gid in groups:
+                nursery.start_soon(ask, gid)
+        if refusals:
+            raise refusals[0]
+        if silent := sorted(groups.keys() - found.keys()):
+            options = " ".join(f"--lost {gid}" for gid in silent)
+            raise Refused(
+                f"no answer from {listed('group', silent)} in {GROUP_S:g} s: start a majority of the peers and try again, "
+                f"or go on with {options}"
+            )
+        return dict(sorted(found.items()))
+
+    def _story(self, found: Collection[int], members: Collection[int], decision: Decision) -> str:
+        parts = [f"rebuilt from {listed('group', found) if found else 'no group'}"]
+        if decision.undone:
+            parts.append(f"the move of {listed('shard', decision.undone)} is undone")
+        if idle := set(found) - set(members):
+            parts.append(f"without shards, and so no member: {listed('group', idle)}")
+        if self._lost:
+            parts.append(f"lost: {listed('group', self._lost)}")
+        if decision.orphans:
+            parts.append(f"left for a recovery: {listed('shard', decision.orphans)}")
+        return "; ".join(parts)
+
+
+def _has_copy(found: Holdings, shard: int) -> bool:
+    return shard in found.shards and found.shards[shard].state in _COPIES
+
+
+def _epoch_after(seen: Collection[int], now_ms: int, request: bytes) -> int:
+    """An epoch above all that were seen. The time lifts it above those that only lost groups and clients know. The random
+    part keeps two rebuilds at the same time apart."""
+    return max(*seen, now_ms) + 1 + Random(request).randrange(1000)

@@ -1,0 +1,146 @@
+"""The controllers' part of `shardkv recover`: the shards of lost groups come back in other groups.
+
+1. **Retire** the lost groups. Clients no longer get their addresses, and their peers end when they call. A running change
+   that needs them is cancelled, and ends without them.
+2. **Post** a change in which they leave. It is a repair (`shardkv.ctrler.repairs`).
+3. The operator's program has the keys. It sends the commands of a move, and the controllers **pass them on**: only peers may
+   move shards. The change ends when the new groups serve all of them.
+
+**The rule**: a retired group never comes back, also if the change is cancelled. Its shards then wait for the next recovery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import RecoveryOrder, Repair
+from shardkv.ctrler.controller import Controller, NotRunning
+from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
+from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, need_level
+from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs
+from shardkv.ctrler.upgrade import raise_group
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.machine.shards import State
+from shardkv.protocol import Code, Install, InstallChunk, Keep, ListShards, decode_command, encode_command
+from shardkv.replies import decode_reply
+
+
+async def retire(
+    controller: Controller, gids: Collection[int], arrived: frozenset[tuple[int, int]], level: int
+) -> None:
+    """Step 1. For `arrived` see `Repairs`. It may be repeated. Raises `Refused`."""
+    need_level(level, "a recovery")
+    if not (await controller.current())[0].num:
+        raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
+
+    def add(repairs: Repairs) -> Repairs:
+        return repairs._replace(retired=repairs.retired.union(gids), arrived=repairs.arrived | arrived)
+
+    await controller.change_repairs(add)
+    state = await controller.read_state()
+    if (change := state.running) is None:
+        return
+    old, new = state.current, change.config
+    moves = [(source, target) for source, target in zip(old.shards, new.shards, strict=True) if source != target]
+    needed = {target for _, target in moves} | (new.groups.keys() - old.groups.keys())
+    if controller.repairs().of(new.num) is None:
+        needed |= {source for source, _ in moves}
+    if needed.intersection(gids):
+        with suppress(NotRunning):
+            await controller.cancel(num=new.num)
+
+
+async def recover(controller: Controller, order: RecoveryOrder, request: bytes, level: int) -> int:
+    """Steps 2 and 3. Returns the number of the configuration. Raises `Refused`, `Maybe`, `Unavailable`."""
+    current = (await controller.init_controller()).current
+    if (done := await controller.outcome_of(request)) is not None:
+        if done.cancelled:
+            raise Refused(done.cancelled)
+        return done.num
+    lost = sorted(current.groups.keys() & order.lost)
+    if not lost:
+        return current.num
+    try:
+        config = _without(current, lost, order, controller.repairs())
+        for gid, addresses in order.new_groups.items():
+            await controller.report(gid, addresses)
+        for group in await controller.groups(config):
+            if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
+                await _prepare(controller, group, order, level)
+    except Refused as refusal:
+        await controller.refuse(request, str(refusal))
+        raise
+    copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
+    text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
+    return await controller.repair(
+        Repair(RECOVERY, current.num, config.num, tuple(lost), text), config, request, copied
+    )
+
+
+def _without(current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs) -> ShardConfig:
+    """The configuration after the recovery. Only the shards of the lost groups move."""
+    if not repairs.retired.issuperset(lost) or repairs.retired & order.new_groups.keys():
+        raise Refused("a recovery takes shards from retired groups, and gives them to others")
+    groups = {gid: names for gid, names in current.groups.items() if gid not in lost}
+    groups |= {gid: tuple(addresses) for gid, addresses in order.new_groups.items() if gid not in groups}
+    counts = {gid: current.shards.count(gid) for gid in sorted(order.new_groups or groups.keys() - repairs.lost)}
+    if not counts:
+        raise Refused("no group is left to take the shards: name a new one with --to GID")
+    owners = list(current.shards)
+    for shard in (shard for shard, gid in enumerate(current.shards) if gid in lost):
+        owners[shard] = order.held.get(shard) or min(counts, key=counts.__getitem__)
+        if shard not in order.held:
+            counts[owners[shard]] += 1
+    # The number gives the floor of the versions. It must be above every number that the lost groups have seen.
+    unseen = order.highest > current.num or any(one.kind == REBUILD and one.lost for one in repairs.made)
+    try:
+        return ShardConfig(max(current.num + 1, order.highest + GAP if unseen else 0), tuple(owners), groups)
+    except ValueError as error:
+        raise Refused(str(error)) from error
+
+
+async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, level: int) -> None:
+    """See that a group can take shards, and let it serve those of which it holds the last copy."""
+    held = {shard for shard, gid in order.held.items() if gid == group.gid}
+    try:
+        await raise_group(group, level, GROUP_S)
+        if not held:
+            return
+        await controller.change_tasks(
+            lambda tasks: frozenset(t for t in tasks if t.gid != group.gid or t.shard not in held)
+        )
+        records = (await holdings(group)).shards
+        for shard in sorted(held):
+            record = records.get(shard)
+            if record is None or record.state not in (State.FROZEN, State.SERVING):
+                raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
+            body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=GROUP_S)
+            if (reply := decode_reply(body, 0)).code is not Code.OK:
+                raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")
+    except Unavailable as silence:
+        raise Refused(f"group {group.gid} is to take shards, and does not answer: {silence}") from silence
+
+
+async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]:
+    """Send an operator's command to a group, and return the reply. It may list shards, or copy and install one that the
+    running recovery gives to this group. Raises `Refused`, `Maybe`, `CodecError`."""
+    found = decode_command(command)
+    if not isinstance(found, ListShards):
+        change = (await controller.read_state()).running
+        if not (
+            isinstance(found, InstallChunk | Install)
+            and change is not None
+            and controller.repairs().of(change.config.num) is not None
+            and (found.num, found.shard in change.installs) == (change.config.num, True)
+            and change.config.shards[found.shard] == gid
+            and not change.cancelled
+        ):
+            raise Refused("no recovery runs that needs this command")
+    try:
+        # It is encoded again, without an epoch that the caller may have given it.
+        return await (await controller.group(gid)).command(encode_command(found), deadline_s=ANSWER_MAX_S)
+    except Unavailable as silence:
+        raise Maybe(str(silence)) from silence

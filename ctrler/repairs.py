@@ -1,0 +1,162 @@
+"""What the controllers remember of disasters: their epoch, the groups that are given up, and each rebuild and recovery.
+
+It is the record `repairs`, which exists only from level 4 on:
+
+    [2, epoch, [gid ...], [[shard, num] ...], [[kind, after, num, [gid ...], text] ...]]
+
+A *repair* is a change that does not follow from the configuration before it: a rebuild (`shardkv.ctrler.rebuild`) or a
+recovery (`shardkv.ctrler.recovery`). Its number may leave a gap in the history.
+
+**The rule**: a repair is in this record before it is posted, and leaves it before any other change is posted in its place.
+So the number of a change tells whether it is a repair.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import trio
+
+from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.config import MAX_NUM
+from shardkv.ctrler.api import Repair, checked_gid, checked_repair
+from shardkv.ctrler.config_store import FORMAT, unpack_record
+from shardkv.ctrler.moves import ShardGroup
+from shardkv.protocol import (
+    MAX_EPOCH,
+    Code,
+    DeleteShard,
+    Keep,
+    Method,
+    Revoke,
+    checked_int,
+    checked_shard,
+    decode_command,
+    error,
+    in_epoch,
+)
+from shardkv.raftlog.codec import array, dumps
+
+REPAIRS = "repairs"
+REBUILD, RECOVERY = "rebuild", "recovery"
+
+GAP = 100
+"""A repair's number is this far above the highest one that was found. Groups that were not asked, and peers that are lost,
+may have seen a few more changes."""
+
+
+class Repairs(NamedTuple):
+    """The record. `epoch` is 0 unless these controllers come from a rebuild. `retired` groups never serve again. `arrived`
+    has (shard, number of a change) for each move that a survivor of a retired group shows as finished."""
+
+    epoch: int = 0
+    retired: frozenset[int] = frozenset()
+    arrived: frozenset[tuple[int, int]] = frozenset()
+    made: tuple[Repair, ...] = ()
+
+    def of(self, num: int) -> Repair | None:
+        """The repair with this number, if it is one."""
+        return next((one for one in self.made if one.num == num), None)
+
+    def until(self, num: int) -> Repairs:
+        """Without the repairs after configuration `num`."""
+        return self._replace(made=tuple(one for one in self.made if one.num <= num))
+
+    def with_repair(self, repair: Repair) -> Repairs:
+        """With this one as the last."""
+        return self._replace(made=(*self.until(repair.after).made, repair))
+
+    @property
+    def lost(self) -> frozenset[int]:
+        """The groups that are retired, or that the last rebuild went on without."""
+        rebuilds = [one for one in self.made if one.kind == REBUILD]
+        return self.retired.union(rebuilds[-1].lost if rebuilds else ())
+
+    def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
+        """The numbers from `first` to `last`, without those that the repairs up to `current` have skipped."""
+        for one in self.until(current).made:
+            yield from range(first, min(one.after, last) + 1)
+            first = max(first, one.num)
+        yield from range(first, last + 1)
+
+
+def pack_repairs(repairs: Repairs) -> bytes:
+    """The value of `repairs`."""
+    epoch, retired, arrived, made = repairs
+    return dumps([FORMAT, epoch, sorted(retired), sorted(arrived), [list(one) for one in made]])
+
+
+def unpack_repairs(value: bytes | None) -> Repairs:
+    """The inverse of `pack_repairs`; None stands for a missing record. Raises `CodecError`."""
+    if value is None:
+        return Repairs()
+    epoch, retired, arrived, made = unpack_record(value, 4)
+    return Repairs(
+        checked_int(epoch, 0, MAX_EPOCH, "an epoch"),
+        frozenset(map(checked_gid, array(retired))),
+        checked_moves(arrived),
+        tuple(map(checked_repair, array(made))),
+    )
+
+
+def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
+    """`value` as pairs of a shard and the number of a change. Raises `CodecError`."""
+    pairs = (array(pair, 2) for pair in array(value))
+    return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
+
+
+# --- the groups, as controllers with such a past see them ------------------------------------------------------------
+
+
+class GroupInEpoch:
+    """A `ShardGroup` whose commands name the epoch of their controllers."""
+
+    def __init__(self, group: ShardGroup, epoch: int) -> None:
+        self._group = group
+        self._epoch = epoch
+        self.gid = group.gid
+        self.wrong_servers = group.wrong_servers
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Those of the group's client, which learns more of them."""
+        return self._group.addresses
+
+    async def call(
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+    ) -> list[Any]:
+        """See `ShardGroup`."""
+        return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
+
+    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+        """See `ShardGroup`."""
+        return await self._group.command(in_epoch(self._epoch, command), deadline_s=deadline_s, attempt_s=attempt_s)
+
+
+class RetiredGroup:
+    """Answers for a retired group, which is never called. So a cancelled change and the cleanup end without it."""
+
+    addresses: tuple[str, ...] = ()
+
+    def __init__(self, gid: int, arrived: frozenset[tuple[int, int]]) -> None:
+        self.gid = gid
+        self.wrong_servers: dict[str, str] = {}
+        self._arrived = arrived
+
+    async def call(
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+    ) -> list[Any]:
+        """Refuse."""
+        await trio.lowlevel.checkpoint()
+        return error(Code.REFUSED, f"it is given up: `shardkv recover {self.gid}` brings its shards back")
+
+    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+        """Agree to the commands that end a move, and refuse the others."""
+        refusal = await self.call(Method.MOVE, [], deadline_s=deadline_s)
+        match decode_command(command):
+            case DeleteShard(shard, num) if (shard, num) in self._arrived:
+                return error(Code.INSTALLED)
+            case DeleteShard() | Keep() | Revoke():
+                return [int(Code.OK)]
+        return refusal

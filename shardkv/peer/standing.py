@@ -1,0 +1,124 @@
+"""Which controllers a peer believes, and whether its group is still wanted.
+
+Every peer asks the controllers every few seconds (`shardkv.peer.tokens`):
+
+    STANDING  [gid, {peer name: address} | null]    [epoch, num, retired, tokens | null]
+
+A peer names itself if its group has had shards. So new controllers learn that the cluster has a past. `num` is that of the
+configuration, and `tokens` is null if none was ever made.
+
+**The rules**:
+
+* After `shardkv ctrl rebuild` the controllers have a higher *epoch*. A peer that has seen it, from them or in its group's
+  log, believes no controllers of a lower one, and drops their tokens.
+* Controllers without a configuration may be new ones that wait for a rebuild. They do not take a peer's tokens away.
+* If its group is retired (`shardkv recover`), the peer ends. It leaves a file in its directory, and never starts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import OLDER_CONTROLLERS, STANDING, TOKENS
+from shardkv.config import MAX_NUM
+from shardkv.errors import Refused
+from shardkv.machine.group_machine import stored_epoch, stored_shards
+from shardkv.places import EPOCH_FILE, RETIRED_FILE
+from shardkv.protocol import MAX_EPOCH, Code, checked_int
+from shardkv.replies import decode_reply
+from shardkv.store.engine import CannotOpen, ReadTxn
+
+
+class Retired(CannotOpen):
+    """The peer's group was given up. Its directory is as it was, and may still serve a recovery."""
+
+    def __init__(self, gid: int) -> None:
+        super().__init__(f"group {gid} was given up (`shardkv recover`, or `ctrl rebuild --lost`): it never runs again")
+
+
+def refuse_if_retired(gid: int, directory: Path) -> None:
+    """Raises `Retired`."""
+    if (directory / RETIRED_FILE).exists():
+        raise Retired(gid)
+
+
+class OwnPast(NamedTuple):
+    """What a peer's state says: the highest epoch in it, and whether its group has had shards."""
+
+    epoch: int = 0
+    had_shards: bool = False
+
+
+def past_of(view: ReadTxn) -> OwnPast:
+    """That of a peer of a shard group, from its state."""
+    return OwnPast(stored_epoch(view), stored_shards(view) is not None)
+
+
+class Standing:
+    """Asks the controllers for one peer. `me` is {its name: its address}. Without a `directory` nothing is stored."""
+
+    def __init__(
+        self,
+        controllers: GroupCaller,
+        gid: int,
+        me: Mapping[str, str],
+        past: Callable[[], OwnPast],
+        directory: Path | None,
+    ) -> None:
+        self._controllers = controllers
+        self._gid = gid
+        self._me = dict(me)
+        self._past = past
+        self._directory = directory
+        self.epoch = 0
+        """That of the last controllers that were believed."""
+        if directory is not None:
+            with suppress(OSError, ValueError):
+                self.epoch = int((directory / EPOCH_FILE).read_text(encoding="ascii"))
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the group has seen a later epoch than the one of the last list of tokens."""
+        return self._past().epoch > self.epoch
+
+    async def ask(self, take: Callable[[Any], None], deadline_s: float) -> None:
+        """Ask once. `take` gets the list of tokens, not yet checked, unless the peer keeps the one that it has. Raises
+        `Retired`, `Unavailable`, `CodecError`, and `Refused` if the controllers are not believed."""
+        args = [self._gid, self._me if self._past().had_shards else None]
+        reply = decode_reply(await self._controllers.call(STANDING, args, deadline_s=deadline_s), 4)
+        if reply.code is Code.BAD_REQUEST:  # they run an earlier release
+            self._believe(0)
+            reply = decode_reply(await self._controllers.call(TOKENS, [], deadline_s=deadline_s), 1)
+            if reply.code is Code.OK:
+                take(reply.fields[0])
+                return
+        if reply.code is not Code.OK:
+            raise Refused(f"they answer {reply.code.name}")
+        epoch, num, retired, tokens = reply.fields
+        if checked_int(num, 0, MAX_NUM, "a number") == 0 and self._past().had_shards:
+            raise Refused("they have no configuration: if they are new, run `shardkv ctrl rebuild`")
+        self._believe(checked_int(epoch, 0, MAX_EPOCH, "an epoch"))
+        if retired is True:
+            self._store(RETIRED_FILE, f"{Retired(self._gid)}\n")
+            raise Retired(self._gid)
+        if num or tokens is not None:
+            take([] if tokens is None else tokens)
+        if epoch > self.epoch:  # only now: after a restart, the stored list counts as one of this epoch
+            self.epoch = epoch
+            self._store(EPOCH_FILE, f"{epoch}\n")
+
+    def _believe(self, epoch: int) -> None:
+        if epoch < max(self.epoch, self._past().epoch):
+            self._controllers.likely_leader = self._controllers.other_than(self._controllers.likely_leader)
+            raise Refused(OLDER_CONTROLLERS)
+
+    def _store(self, name: str, text: str) -> None:
+        if self._directory is not None:
+            with suppress(OSError):  # the controllers say it again
+                beside = self._directory / f"{name}.new"
+                beside.write_text(text, encoding="ascii")
+                beside.replace(self._directory / name)

@@ -1,0 +1,266 @@
+"""New controllers get their configuration from the groups, guess nothing, and replace the old ones for good."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from shardkv.config import shard_of
+from shardkv.ctrler import api
+from shardkv.ctrler.config_store import CleanupTask
+from shardkv.ctrler.moves import UnexpectedReply
+from shardkv.ctrler.rebuild import Unclear, decide
+from shardkv.ctrler.repairs import Repairs
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.shards import State
+from shardkv.peer.standing import OwnPast, Standing
+from shardkv.protocol import Code, DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
+from shardkv.raftlog.codec import CodecError, loads
+from shardkv.raftlog.machine import AppliedAt
+from shardkv.raftlog.net.access import Role, Token
+from shardkv.raftlog.types import LogId
+from shardkv.replies import Holding, Holdings
+from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.tools.sim.cluster import SimCluster, start_cluster
+from shardkv.tools.sim.world import simulate
+from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
+
+KEYS = {b"k%d" % number: b"v%d" % number for number in range(12)}
+SHARDS = 4
+
+
+def serving(num, brought_by=None):
+    return Holding(State.SERVING, num, brought_by or num, None, 0)
+
+
+def frozen(num, to):
+    return Holding(State.FROZEN, num, 1, to, 0)
+
+
+def staging(num):
+    return Holding(State.STAGING, num, num, None, 0)
+
+
+def deleted(num, to=None):
+    return Holding(State.DELETED, num, 1, to, 0)
+
+
+def decided(records, lost=()):
+    addresses = {gid: (f"at-{gid}",) for gid in range(1, 10)}
+    return decide(1, {gid: Holdings(0, {0: one} if one else {}, addresses) for gid, one in records.items()}, lost)
+
+
+@pytest.mark.parametrize(
+    ("records", "lost", "owner", "tasks"),
+    [
+        ({1: serving(1), 2: None}, (), 1, []),
+        ({1: serving(1), 2: staging(5)}, (), 1, [(2, 5, False)]),
+        ({1: frozen(5, 2), 2: staging(5)}, (), 1, [(1, 5, True), (2, 5, False)]),
+        ({1: frozen(5, 2), 2: deleted(5)}, (3,), 1, [(1, 5, True)]),
+        ({1: frozen(5, 2), 2: serving(5)}, (), 2, [(1, 5, False)]),
+        ({1: serving(5, 1), 2: serving(5)}, (), 1, [(2, 5, False)]),  # cancelled with --accept-loss
+        ({1: frozen(5, 2), 2: frozen(6, 3), 3: staging(6)}, (), 2, [(1, 5, False), (2, 6, True), (3, 6, False)]),
+        ({1: frozen(5, 2)}, (2,), 2, []),  # group 2 may have served it
+        ({1: frozen(5, 2), 2: deleted(6, 4)}, (3, 4), 4, []),
+        ({1: frozen(5, 2), 2: staging(7)}, (3,), 3, []),  # it may have gone on to group 3 in between
+        ({1: deleted(5, 0)}, (), 0, []),
+    ],
+)
+def test_the_last_copy_of_a_shard_decides(records, lost, owner, tasks):
+    decision = decided(records, lost)
+    assert decision.owners == [owner]
+    assert decision.tasks == {CleanupTask(gid, 0, num, keep) for gid, num, keep in tasks}
+    assert decision.orphans == [0] * (owner in lost)
+
+
+@pytest.mark.parametrize("records", [{1: serving(1), 2: serving(1)}, {1: serving(1), 2: serving(2)}])
+def test_of_two_groups_that_serve_a_shard_neither_is_chosen(records):
+    with pytest.raises(Refused, match="groups 1 and 2 both have shard 0"):
+        decided(records)
+
+
+@pytest.mark.parametrize("lost", [(), (3,)])
+@pytest.mark.parametrize("records", [{1: frozen(5, 4)}, {1: frozen(5, 2), 2: deleted(6, 4)}])
+def test_a_group_that_a_shard_went_to_must_be_asked(records, lost):
+    with pytest.raises(Unclear) as unclear:
+        decided(records, lost)
+    assert unclear.value.hints == {4: ("at-4",)}
+
+
+def test_the_history_skips_the_numbers_before_a_repair():
+    repairs = Repairs(made=(api.Repair("rebuild", 0, 103, (), ""), api.Repair("recovery", 104, 300, (), "")))
+    assert list(repairs.numbers(1, 301, 301)) == [103, 104, 300, 301]
+    assert list(repairs.numbers(104, 200, 301)) == [104]
+    assert list(repairs.numbers(1, 50, 301)) == []
+
+
+def test_a_group_takes_epochs_only_from_level_4_on_and_never_a_lower_one():
+    machine = GroupMachine(SHARDS)
+    with MemoryEngine(MemoryDisk(machine.tables)).write() as txn:
+
+        def code(epoch, command, level=4):
+            data = in_epoch(epoch, encode_command(command))
+            return loads(machine.apply(txn, data, AppliedAt(LogId(1, 1), 0, level), None))[0]
+
+        before = machine.state_hash(txn)
+        assert code(7, DeleteShard(0, 1), 3) == code(0, ListShards(), 3) == Code.BAD_REQUEST
+        assert code(0, ListShards()) == Code.OK
+        assert machine.state_hash(txn) == before
+        assert code(7, ListShards()) == Code.OK
+        assert machine.state_hash(txn) != before
+        assert code(0, DeleteShard(0, 900)) == code(6, DeleteShard(0, 900)) == code(6, ListShards()) == Code.REFUSED
+        assert code(7, DeleteShard(0, 1)) == code(8, DeleteShard(0, 2)) == Code.OK
+    assert not machine.grows(in_epoch(7, encode_command(DeleteShard(0, 1))))
+    with pytest.raises(CodecError):
+        decode_command(in_epoch(7, encode_command(Put(b"k", b"v"))))
+
+
+# --- whole clusters --------------------------------------------------------------------------------------------------
+
+
+def with_keys(body, groups=2):
+    async def whole(world):
+        cluster = await start_cluster(world, groups=groups, replicas=1, ctrl_peers=1, shards=SHARDS)
+        await cluster.client().put_many(KEYS)
+        await body(cluster)
+
+    simulate(whole, limit_s=200.0)
+
+
+async def has_all_keys(cluster):
+    kv = cluster.client(deadline_s=20)
+    assert {key: (await kv.get(key)).value for key in KEYS} == KEYS
+
+
+def state_of(cluster, gid, shard):
+    peer = cluster.group(gid).peers[0]
+    return peer.machine.record(peer.node.view, shard).state
+
+
+async def lose_controllers_while(cluster, holds, shard, gid):
+    """They move a shard until `holds()`. Returns the cluster with new ones."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.controller_client().move, shard, gid)
+        await cluster._world._until(holds, 0.0002)
+        cluster.store.crash()
+        nursery.cancel_scope.cancel()
+    return with_new_controllers(cluster)
+
+
+@pytest.mark.parametrize(
+    ("gid", "state", "owner"), [(2, State.STAGING, 1), (1, State.FROZEN, 1), (2, State.SERVING, 2)]
+)
+def test_a_rebuild_in_the_middle_of_a_move_loses_no_key(gid, state, owner):
+    async def body(old):
+        new = await lose_controllers_while(old, lambda: state_of(old, gid, 0) is state, 0, 2)
+        control = new.controller_client()
+        num = await api.rebuild(control, addresses_of(old), [])
+        assert (await control.query()).shards == (owner, 2, 1, 2)
+        await has_all_keys(new)
+        old.store.start()  # it tries to finish its change
+        await trio.sleep(3)
+        assert state_of(old, 3 - owner, 0) is State.DELETED
+        assert await control.leave([2]) == num + 1
+        assert [past.config.num for past in await control.history()] == [num, num + 1]
+        assert [(one.kind, one.num) for one in (await api.repairs(control))[0]] == [("rebuild", num)]
+        await has_all_keys(new)
+        with pytest.raises(Refused, match="a rebuild is for empty ones"):
+            await api.rebuild(control, addresses_of(old), [])
+
+    with_keys(body)
+
+
+def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
+    async def body(old):
+        old.store.crash()
+        old.group(2).crash()
+        new = with_new_controllers(old)
+        control = new.controller_client()
+        with pytest.raises(Refused, match=r"no answer from group 2 .* --lost 2"):
+            await api.rebuild(control, addresses_of(old), [])
+        with pytest.raises(Refused, match="shards 1, 3"):
+            await api.rebuild(control, {1: addresses_of(old)[1]}, [])
+        await api.rebuild(control, addresses_of(old), [2])
+        assert (await control.query()).shards == (1, 2, 1, 2)
+        with pytest.raises(Unavailable):
+            await new.client(deadline_s=1).get(next(key for key in KEYS if shard_of(key, SHARDS) == 1))
+        with pytest.raises(Refused, match="shardkv recover 2"):
+            await control.leave([2])
+        old.group(2).start()  # it was not lost after all
+        await api.rebuild(control, addresses_of(old), [])
+        await control.leave([2])
+        await has_all_keys(new)
+
+    with_keys(body)
+
+
+def test_old_controllers_with_higher_numbers_move_nothing():
+    async def body(old):
+        new = with_new_controllers(old)
+        num = await api.rebuild(new.controller_client(), addresses_of(old), [])
+        router = new.client()._router
+        await router.refresh()
+        controller = old._controller().controller
+        while await controller.move(0, 1) <= num:
+            pass
+        router._take(await controller.query())
+        assert (await router.config()).num == num
+        with pytest.raises(UnexpectedReply, match="the controllers were rebuilt"):
+            await controller.move(0, 2)
+        assert state_of(old, 1, 0) is State.SERVING
+
+    with_keys(body)
+
+
+def standing_of(cluster, gid, past, directory=None):
+    caller = cluster.controller_client()._group
+    return Standing(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, directory)
+
+
+def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
+    async def body(old):
+        await old.controller_client().grant("app", Token(bytes(32)), Role.READ)
+        new, taken = with_new_controllers(old), []
+        control = new.controller_client()
+        with pytest.raises(Refused, match="group 1 has had shards"):
+            await control.init({1: old._servers(1)})
+        await standing_of(new, 3, OwnPast()).ask(taken.append, 5)
+        with pytest.raises(Refused, match="no configuration"):
+            await standing_of(new, 2, OwnPast(0, True)).ask(taken.append, 5)
+        assert not taken
+        old.start_group(3)
+        with pytest.raises(Refused, match="group 2 has had shards"):
+            await control.join({3: old._servers(3)})
+        await api.rebuild(control, {1: addresses_of(old)[1]}, [])  # group 2 has called
+        await standing_of(new, 3, OwnPast(), tmp_path).ask(taken.append, 5)
+        with pytest.raises(Refused, match="older than the last"):
+            await standing_of(old, 3, OwnPast(), tmp_path).ask(taken.append, 5)
+        assert taken == [[]]
+        await has_all_keys(new)
+
+    with_keys(body)
+
+
+def test_a_group_that_joins_empty_controllers_while_it_is_down_gets_no_empty_shards():
+    async def body(old):
+        old.group(1).crash()
+        control = with_new_controllers(old).controller_client()
+        with pytest.raises(Maybe):
+            await control.init({1: old._servers(1)}, deadline_s=3)
+        old.group(1).start()
+        await trio.sleep(6)
+        assert "group 1 has had shards" in (await control.status())["trouble"]
+        assert state_of(old, 1, 1) is State.ABSENT
+
+    with_keys(body)
+
+
+def test_a_rebuild_below_level_4_names_the_upgrade():
+    async def body(world):
+        cluster = SimCluster(world, controllers=1, service=True, level=3)
+        cluster.store.start()
+        with pytest.raises(Refused, match="shardkv upgrade"):
+            await api.rebuild(cluster.controller_client(), {}, [1])
+
+    simulate(body)

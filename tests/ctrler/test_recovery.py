@@ -1,0 +1,240 @@
+"""The shards of a group without a majority come back in other groups, and the group never does."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, suppress
+
+import pytest
+import trio
+
+from shardkv.config import shard_of
+from shardkv.ctrler import api
+from shardkv.errors import KvError, Maybe, Refused, Unavailable
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.shards import State
+from shardkv.peer.standing import OwnPast, Retired, refuse_if_retired
+from shardkv.protocol import Code, DeleteShard, Freeze, InstallChunk, encode_command
+from shardkv.raftlog.storage import SlotReadTxn, read_hard, read_slot
+from shardkv.replies import Hint
+from shardkv.store.memory_engine import MemoryEngine
+from shardkv.tools.backup.file import Header
+from shardkv.tools.backup.take import ClusterBackup
+from shardkv.tools.inspect.directory import View
+from shardkv.tools.recovery.copies import Cluster, open_sources, survivor
+from shardkv.tools.recovery.recovery import Recovery
+from shardkv.tools.sim.cluster import start_cluster
+from shardkv.tools.sim.network import NetConditions
+from shardkv.tools.sim.world import simulate
+from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
+from tests.ctrler.test_rebuild import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of
+
+IN = {shard: next(key for key in KEYS if shard_of(key, SHARDS) == shard) for shard in range(SHARDS)}
+"""A key of each shard. Group 1 has the shards 0 and 2, and group 2 the others."""
+
+
+def with_keys(body, replicas=1, seed=1):
+    async def whole(world):
+        cluster = await start_cluster(world, groups=2, replicas=replicas, ctrl_peers=1, shards=SHARDS)
+        await cluster.client().put_many(KEYS)
+        with ExitStack() as stack:
+            await body(cluster, stack)
+
+    simulate(whole, limit_s=400.0, seed=seed)
+
+
+def disk_of(cluster, stack, gid, peer=0):
+    """The source that a copy of the peer's disk is now."""
+    world, machine, name = cluster._world, GroupMachine(SHARDS), cluster.group(gid).names[peer]
+    log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
+    state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
+    return survivor(stack, gid, peer, View(log, meta, state, machine), lambda: world._wall_ms(name))
+
+
+async def recover(cluster, lost, sources, new=(), **options):
+    recovery = Recovery(cluster.controller_client(), lost, sources, **options)
+    plan = await recovery.plan()
+    return plan and await recovery.carry_out(plan, {gid: addresses_of(cluster)[gid] for gid in new})
+
+
+def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():
+    async def body(cluster, stack):
+        group, kv = cluster.group(2), cluster.client()
+        leader = await group.wait_leader()
+        follower, other = (peer for peer in group.names if peer != leader)
+        group.crash(other)
+        await kv.put(IN[3], b"brief", ttl=3)
+        version = await kv.put(IN[1], b"last")
+        group.crash()
+        source = disk_of(cluster, stack, 2, follower)
+        with MemoryEngine(cluster._world._disks[group.names[follower], "log"]).read() as log:
+            assert read_hard(log).commit < source.last.index
+        await trio.sleep(4)
+        assert (await recover(cluster, [2], [source])).shards == (1, 1, 1, 1)
+        assert await kv.get(IN[1]) == (b"last", version)
+        assert await kv.get(IN[3], default=None) is None
+        assert await recover(cluster, [2], [source]) is None
+
+    with_keys(body, replicas=3)
+
+
+def test_no_version_comes_twice_and_nobody_returns_to_the_old_group(tmp_path):
+    async def body(cluster, stack):
+        kv, control = cluster.client(), cluster.controller_client()
+        source = disk_of(cluster, stack, 2)
+        lost = await kv.put(IN[1], b"lost")
+        cluster.group(2).crash()
+        config = await recover(cluster, [2], [source])
+        await has_all_keys(cluster)
+        assert (await kv.get(IN[1])).version < lost < await kv.put(IN[1], b"new")
+        cluster.group(2).start()
+        assert not kv._router.moved(1, Hint(1, 2, cluster.group(2)._addresses))
+        cluster.group(1).crash()
+        with pytest.raises(Unavailable):
+            await kv.get(IN[1], deadline_s=10)
+        with pytest.raises(Retired):
+            await standing_of(cluster, 2, OwnPast(0, True), tmp_path).ask(print, 5)
+        with pytest.raises(Retired):
+            refuse_if_retired(2, tmp_path)
+        with pytest.raises(Refused, match="group 2 was given up"):
+            await control.join({2: cluster._servers(2)})
+        (repair,), retired = await api.repairs(control)
+        assert (repair.kind, repair.num, retired) == ("recovery", config.num, {2})
+        assert "shards 1, 3 from server-2-0" in repair.text
+
+    with_keys(body)
+
+
+def test_without_a_copy_shards_begin_empty_only_if_the_operator_says_so():
+    async def body(cluster, stack):
+        control = cluster.controller_client()
+        cluster.group(2).crash()
+        with pytest.raises(Maybe):
+            await control.leave([2], deadline_s=2)  # it waits for the group
+        with pytest.raises(Refused, match="no copy of shards 1, 3"):
+            await recover(cluster, [2], [])
+        with pytest.raises(Refused, match="group 9 is no member"):
+            await recover(cluster, [9], [], empty=True)
+        assert await api.repairs(control) == ([], set())
+        await recover(cluster, [2], [], empty=True)
+        assert await cluster.client().get(IN[1], default=None) is None
+        cluster.start_group(3)
+        await control.join({3: cluster._servers(3)})
+        await trio.sleep(1)
+        assert (await control.status())["left"] == {}
+
+    with_keys(body)
+
+
+def test_a_group_that_runs_on_empty_disks_blocks_no_change():
+    async def body(cluster, stack):
+        control = cluster.controller_client()
+        cluster.group(2)._start_new(0)
+        with pytest.raises(Maybe):
+            await control.leave([2], deadline_s=3)
+        assert "shardkv recover 2" in (await control.status())["trouble"]
+        num = await control.cancel()
+        assert await control.move(0, 1) == num + 1
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("newer", ["backup", "survivor"])
+def test_each_shard_comes_from_its_last_copy(newer, tmp_path):
+    async def body(cluster, stack):
+        kv, file = cluster.client(), tmp_path / "backup"
+
+        async def backup():
+            with file.open("w+b") as stream:
+                await ClusterBackup(kv._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
+
+        if newer == "backup":
+            sources = [disk_of(cluster, stack, 2)]
+            await kv.put(IN[1], b"later")
+            await backup()
+        else:
+            await backup()
+            await kv.put(IN[1], b"later")
+            sources = [disk_of(cluster, stack, 2)]
+        cluster.group(2).crash()
+        await recover(cluster, [2], sources + open_sources(stack, [file], Cluster(b"id", SHARDS, [2]), lambda: 1))
+        assert [(await kv.get(IN[shard])).value for shard in (1, 3)] == [b"later", KEYS[IN[3]]]
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+@pytest.mark.parametrize(
+    ("lost", "gid", "state"), [(2, 1, State.FROZEN), (2, 2, State.SERVING), (1, 1, State.FROZEN), (1, 2, State.SERVING)]
+)
+def test_a_group_is_lost_in_the_middle_of_a_move(lost, gid, state, rebuilt):
+    async def body(old, stack):
+        kv, expected = old.client(), dict(KEYS)
+        await kv.get(IN[0])
+        cluster = await lose_controllers_while(old, lambda: state_of(old, gid, 0) is state, 0, 2)
+        if state is State.SERVING:
+            await kv.put(IN[0], expected.pop(IN[0]) + b" at group 2")
+        old.group(lost).crash()
+        if rebuilt:
+            await api.rebuild(cluster.controller_client(), addresses_of(old), [lost])
+        else:
+            cluster = old
+            old.store.start()
+        assert set((await recover(cluster, [lost], [disk_of(old, stack, lost)])).shards) == {3 - lost}
+        kv = cluster.client(deadline_s=20)
+        assert {key: (await kv.get(key)).value for key in expected} == expected
+        assert (await kv.get(IN[0])).value.endswith(b" at group 2") == (state is State.SERVING)
+
+    with_keys(body)
+
+
+def test_all_groups_and_the_controllers_are_lost():
+    async def body(old, stack):
+        control = old.controller_client()
+        for _ in range(120):
+            await control.move(0, 1)
+        await control.move(1, 1)
+        sources = [disk_of(old, stack, gid) for gid in (1, 2)]
+        for group in old._raft_groups():
+            group.crash()
+        new = with_new_controllers(old)
+        await api.rebuild(new.controller_client(), addresses_of(old), [1, 2])
+        new.start_group(3)
+        assert (await recover(new, [1, 2], sources, new=[3])).num > 122 + 1
+        await has_all_keys(new)
+        assert len(await new.controller_client().history()) == 2
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
+def test_a_recovery_is_killed_cancelled_and_run_again_on_a_bad_network(seed):
+    async def body(cluster, stack):
+        world, rng = cluster._world, cluster._world.rng("kills")
+        cluster.group(2).crash()
+        sources = [disk_of(cluster, stack, 2)]
+        world.net.conditions = NetConditions(request_loss=0.05, reply_loss=0.05, duplicate=0.1, reorder=0.1)
+        for _ in range(6):
+            with trio.move_on_after(rng.uniform(0, 0.8)), suppress(Refused):
+                await recover(cluster, [2], sources)
+            group = cluster.group(rng.choice((0, 1)))
+            if rng.random() < 0.4:
+                group.crash()
+                group.start()
+            if rng.random() < 0.3:
+                with suppress(KvError):
+                    await cluster.controller_client().cancel()
+        while 2 in (await cluster.controller_client().query()).groups:
+            with suppress(Refused):  # it may go on with a change that was just cancelled
+                await recover(cluster, [2], sources)
+        await has_all_keys(cluster)
+
+    with_keys(body, seed=seed)
+
+
+def test_the_controllers_pass_on_only_what_a_recovery_needs():
+    async def body(cluster, stack):
+        for command in (Freeze(0, 2, 2, ("a",)), DeleteShard(1, 2), InstallChunk(1, 2, b"", b"")):
+            reply = await api.pass_on(cluster.controller_client(), 1, encode_command(command), 5, 1)
+            assert reply[0] == Code.REFUSED
+
+    with_keys(body)

@@ -1,0 +1,174 @@
+"""Real processes under load lose their controllers, or two of three machines. docs/recovery.md has the procedures."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+from itertools import count
+from random import Random
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.protocol import Put, decode_command
+from shardkv.raftlog.machine import decode_operations
+from shardkv.raftlog.storage import LOG_TABLES, read_entries
+from shardkv.raftlog.types import EntryKind
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.processes import child_environment
+from tests.tools.cluster.test_crash import clients, controllers, running
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.trio, pytest.mark.timeout(400)]
+
+DEADLINE_S = 30
+
+
+async def cli(cluster, *words, code=0, typed=b""):
+    command = [sys.executable, "-m", "shardkv", *map(str, words)]
+    environment = {**child_environment(), "SHARDKV_DIR": str(cluster.folder)}
+    done = await trio.run_process(
+        command, stdin=typed, capture_stdout=True, stderr=subprocess.STDOUT, check=False, env=environment
+    )
+    assert done.returncode == code, done.stdout.decode()
+    return done.stdout.decode()
+
+
+class Load:
+    """Each writer counts in keys of its own, and must read what it has written. No call may fail."""
+
+    def __init__(self, kv):
+        self.kv = kv
+        self.acknowledged = {}
+        self.calls = 0
+
+    async def write(self, writer):
+        for number in count(1):
+            key = b"w%d-%d" % (writer, number % 24)
+            before = await self.kv.get(key, default=None, deadline_s=DEADLINE_S)
+            assert (before and int(before.value)) == self.acknowledged.get(key)
+            await self.kv.put(key, b"%d" % number, deadline_s=DEADLINE_S)
+            self.acknowledged[key] = number
+            self.calls += 2
+            await trio.sleep(0.01)
+
+    async def more(self, calls=200):
+        until = self.calls + calls
+        while self.calls < until:
+            await trio.sleep(0.05)
+
+
+async def kill_minorities(cluster, gids, rng):
+    """One peer at a time. It starts without the directory's lock, which the commands of the test need."""
+    while True:
+        name = rng.choice(cluster.manifest.names(rng.choice(gids)))
+        with trio.CancelScope(shield=True):
+            await cluster.kill(name)
+            await trio.sleep(rng.uniform(0, 0.5))
+            cluster.process(name).start(cluster.folder / f"{name}.toml")
+            await cluster.process(name).wait_event("listening", DEADLINE_S)
+        await trio.sleep(rng.uniform(1, 2))
+
+
+async def destroy(cluster, names):
+    for name in names:
+        await cluster.kill(name)
+    for name in names:
+        shutil.rmtree(cluster.folder / name)
+
+
+async def values(cluster):
+    async with shardkv.connect(controllers(cluster), deadline_s=DEADLINE_S) as kv:
+        return {row.key: int(row.value) async for row in kv.scan()}
+
+
+async def test_all_controllers_are_wiped_during_a_move_and_rebuilt(tmp_path):
+    async with running(tmp_path / "data", Layout()) as cluster, clients(cluster) as (kv, control, _):
+        token = (await cli(cluster, "token", "add", "app", "--role", "read", "--json")).splitlines()[-1]
+        load = Load(kv)
+        async with trio.open_nursery() as nursery:
+            for writer in range(3):
+                nursery.start_soon(load.write, writer)
+            nursery.start_soon(kill_minorities, cluster, [1, 2], Random(1))
+            await load.more()
+            async with trio.open_nursery() as moving:
+                moving.start_soon(control.leave, [2])
+                while not {"freeze", "read", "copy", "install"} & {
+                    step[1] for step in (await control.status())["steps"]
+                }:
+                    pass
+                moving.cancel_scope.cancel()
+            await destroy(cluster, cluster.manifest.names(0))
+            assert "Lost with the old controllers" in await cli(cluster, "ctrl", "rebuild")
+            await load.more()
+            members = (await control.query()).groups
+            await cli(cluster, "ctrl", *(("move", 1, 1) if 2 in members else ("join", 2)))
+            await load.more()
+            nursery.cancel_scope.cancel()
+        found = await values(cluster)
+        assert all(found[key] in (number, number + 24) for key, number in load.acknowledged.items())
+        with pytest.raises(shardkv.Refused):
+            async with shardkv.connect(controllers(cluster), token=json.loads(token)["token"]) as old:
+                await old.get("a")
+        assert "controllers work" in await cli(cluster, "ctrl", "renew", "--yes", code=2)
+        assert "rebuilt from groups 1, 2" in await cli(cluster, "ctrl", "history")
+        await cluster.down()
+        assert "rebuilt from groups 1, 2" in await cli(cluster, "inspect", cluster.folder)
+        timeline = await cli(cluster, "inspect", "timeline", cluster.folder)
+        assert "rebuilt from groups 1, 2" in timeline and "obeys rebuilt controllers" in timeline
+
+
+def last_puts(directory):
+    """What the log says, without the code under test."""
+    found = {}
+    with closing(LmdbEngine.open_readonly(directory / "log", LOG_TABLES)) as engine, engine.read() as txn:
+        for entry in read_entries(txn):
+            for operation in decode_operations(entry.data) if entry.kind is EntryKind.COMMAND else ():
+                if isinstance(put := decode_command(operation.command), Put):
+                    found[put.key] = max(int(put.value), found.get(put.key, 0))
+    return found
+
+
+async def test_two_of_three_machines_are_lost(tmp_path):
+    async with running(tmp_path / "data", Layout()) as cluster:
+        folder, sources = cluster.folder, [f"--from={cluster.folder}/server-{gid}-0" for gid in (1, 2)]
+        async with clients(cluster) as (kv, _, _), trio.open_nursery() as nursery:
+            load = Load(kv)
+            for writer in range(3):
+                nursery.start_soon(load.write, writer)
+            async with trio.open_nursery() as kills:
+                kills.start_soon(kill_minorities, cluster, [0, 1, 2], Random(2))
+                await load.more(1000)
+                kills.cancel_scope.cancel()
+            await load.more()
+            await destroy(cluster, [name for name in cluster.manifest.names() if not name.endswith("-0")])
+            nursery.cancel_scope.cancel()
+        assert "no answer from groups 1, 2" in await cli(cluster, "ctrl", "rebuild", code=2)
+        await cli(cluster, "ctrl", "rebuild", "--lost", 1, "--lost", 2)
+        assert "server-1-0, server-2-0 still run" in await cli(cluster, "recover", 1, 2, *sources, "--to", 3, code=2)
+        for gid in (1, 2):
+            await cluster.kill(f"server-{gid}-0")
+        survived = last_puts(folder / "server-1-0") | last_puts(folder / "server-2-0")
+        assert survived.keys() == load.acknowledged.keys()
+        assert "--to GID" in await cli(cluster, "recover", 1, 2, *sources, code=2)
+        asked = await cli(cluster, "recover", 1, 2, *sources, "--to", 3, code=2, typed=b"no\n")
+        assert "May be lost: writes that never reached server-1-0" in asked and "Stop all machines" in asked
+        assert 3 not in cluster.manifest.groups
+        await cli(cluster, "recover", 1, 2, *sources, "--to", 3, typed=b"yes\n")
+        assert await values(cluster) == survived
+        await cli(cluster, "recover", 1, 2, *sources, "--to", 3)  # nothing is left to do
+        for _ in range(2):  # it hears it from the controllers, and remembers it
+            old = cluster.process("server-1-0")
+            old.start(folder / "server-1-0.toml")
+            assert await old.wait_ended(DEADLINE_S) and "group 1 was given up" in old.last_words()
+            await cluster.down()
+        verdict = await cli(cluster, "inspect", folder)
+        assert "recovery of groups 1, 2" in verdict and "given up" in verdict
+        assert "from server-1-0 up to entry" in await cli(cluster, "inspect", "timeline", folder)
+        await cli(cluster, "up", "--detach")
+        assert await values(cluster) == survived
+        await cluster.down()

@@ -1,0 +1,154 @@
+"""`shardkv ctrl rebuild` and `shardkv ctrl renew`: when the controllers have lost their majority."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.config import MAX_GID
+from shardkv.tools.cli.common import client_options, dir_option, json_option, put_out, run, seeds_of, tell
+from shardkv.tools.failure import UNREACHABLE, USAGE, fail
+
+if TYPE_CHECKING:
+    from shardkv.config import ShardConfig
+    from shardkv.ctrler.api import Addresses, ControllerClient, Repair
+
+REBUILD_DEADLINE_S = 60.0
+ANSWER_S = 10.0
+
+LOST_WITH_THEM = (
+    "Lost with the old controllers: the history of the configurations, changes that were not finished, and all tokens "
+    "except admin.token. Make the tokens again with `shardkv token add`."
+)
+
+yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Return if the operator agrees. Otherwise the command ends."""
+    if not yes:
+        click.echo(f"{question} Type yes: ", nl=False, err=True)
+        if sys.stdin is None or sys.stdin.readline().strip().lower() != "yes":
+            fail("nothing was changed: answer yes, or use --yes", USAGE)
+
+
+@click.command()
+@click.option(
+    "--lost",
+    multiple=True,
+    type=click.IntRange(1, MAX_GID),
+    metavar="GID",
+    help="Go on without this group, and leave its shards for `shardkv recover`. Repeat it for each group.",
+)
+@client_options
+def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
+    """Give new, empty controllers the configuration that the groups know. It can be interrupted and run again.
+
+    Every group must answer. A move that was under way is undone, unless the new group serves the shard already. Afterwards
+    the old controllers and their tokens are refused. The history and the tokens of programs are lost.
+
+    `shardkv ctrl renew` makes the empty controllers. In a cluster of `shardkv up` this command does so itself, if most of
+    their directories are gone.
+
+    \b
+    Example: shardkv ctrl rebuild
+    --json: num, shards [gid per shard], lost [gid of each group that waits for `shardkv recover`], note.
+    """
+    from shardkv.tools.cluster.peer_calls import controller_client, network
+    from shardkv.tools.cluster.renewal import switch_off
+
+    groups = {} if connect is not None else run(lambda: _prepare(folder))
+    cluster, token, controllers = seeds_of(folder, connect)
+
+    async def work() -> tuple[ShardConfig, Repair]:
+        async with network(cluster, token) as rpc:
+            config, made, retired = await _rebuild(controller_client(rpc, controllers), groups, lost, deadline)
+        if connect is None:
+            switch_off(folder, retired)
+        return config, made
+
+    config, made = run(work)
+    if as_json:
+        put_out({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
+        return
+    click.echo(f"configuration {config.num}: {made.text}")
+    for gid in config.groups:
+        click.echo(f"  group {gid}: shards {' '.join(map(str, config.shards_of(gid))) or 'none'}")
+    click.echo(LOST_WITH_THEM)
+    if made.lost:
+        click.echo(f"Next: shardkv recover {' '.join(map(str, made.lost))} --from SURVIVOR_OR_BACKUP")
+
+
+async def _prepare(folder: Path) -> Addresses:
+    """Returns the groups of cluster.toml. The controllers of a cluster of `up` run afterwards."""
+    from shardkv.tools.cluster.local import LocalCluster
+    from shardkv.tools.cluster.renewal import are_lost, named_addresses, renew_controllers, start_controllers
+
+    cluster = LocalCluster(folder, tell)
+    if are_lost(cluster):
+        await renew_controllers(cluster)
+    elif cluster.manifest.local and cluster.running():
+        with cluster.locked(there=True):
+            await start_controllers(cluster)
+    manifest = cluster.manifest
+    return {gid: named_addresses(manifest, gid) for gid, group in manifest.groups.items() if gid and group.active}
+
+
+async def _rebuild(
+    client: ControllerClient, groups: Addresses, lost: tuple[int, ...], deadline: float | None
+) -> tuple[ShardConfig, Repair, set[int]]:
+    from shardkv.ctrler import api
+    from shardkv.errors import Maybe, Unavailable
+
+    limit = deadline or REBUILD_DEADLINE_S
+    try:
+        await client.query(deadline_s=min(limit, ANSWER_S))
+    except Unavailable as silence:
+        fail(f"{silence}. A rebuild needs new controllers that run: see `shardkv ctrl renew`", UNREACHABLE)
+    tell("asking the groups for their shards")
+    try:
+        num = await api.rebuild(client, groups, sorted(set(lost)), limit)
+    except Maybe as late:
+        raise Maybe(f"the rebuild did not end in {limit:g} s: run it again") from late
+    made, retired = await api.repairs(client)
+    return await client.query(num), next(one for one in made if one.num == num), retired
+
+
+@click.command()
+@click.option(
+    "--ctrl", "addresses", multiple=True, metavar="HOST:PORT", help="A controller's new address; each one, in order."
+)
+@yes_option
+@dir_option
+@json_option
+def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) -> None:
+    """Replace all controllers by new, empty ones, for `shardkv ctrl rebuild`.
+
+    Use it if they have lost their majority for good, and stop the old ones first. What is left of their directories here is
+    kept as NAME.replaced. A cluster of `shardkv up` starts the new ones. For one of `shardkv init` the command changes the
+    settings files: copy them to their machines, and start each controller with `shardkv serve --new`.
+
+    \b
+    Example: shardkv ctrl renew
+    --json: files [path of each settings file that must be copied].
+    """
+    from shardkv.tools.cli.serve import _addresses
+    from shardkv.tools.cluster.local import LocalCluster
+    from shardkv.tools.cluster.renewal import refuse_if_working, renew_controllers
+
+    new = _addresses("--ctrl", ",".join(addresses)) if addresses else ()
+    cluster = LocalCluster(folder, tell)
+    run(lambda: refuse_if_working(cluster.manifest))
+    click.echo(LOST_WITH_THEM, err=True)
+    confirm("Give up the old controllers?", yes=yes)
+    files = run(lambda: renew_controllers(cluster, new))
+    if as_json:
+        put_out({"files": [str(file) for file in files]})
+        return
+    for file in files:
+        start = "start it with `shardkv serve --new`" if file.name.startswith("server-0-") else "restart the peer"
+        click.echo(f"{file}: copy it to its machine, and {start}")
+    click.echo("Then: shardkv ctrl rebuild" if files else "the new controllers run. Next: shardkv ctrl rebuild")

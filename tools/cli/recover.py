@@ -1,0 +1,200 @@
+"""`shardkv recover`: when a shard group has lost its majority."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from shardkv.config import MAX_GID
+from shardkv.tools.cli.common import client_options, put_out, run, seeds_of, tell
+from shardkv.tools.cli.rebuild import confirm, yes_option
+from shardkv.tools.failure import USAGE, fail
+
+if TYPE_CHECKING:
+    from shardkv.client.router import Routing
+    from shardkv.config import ShardConfig
+    from shardkv.ctrler.api import Addresses, ControllerClient
+    from shardkv.raftlog.net.base import RpcClient
+    from shardkv.tools.cluster.settings import Manifest
+    from shardkv.tools.recovery.recovery import Plan
+
+GID = click.IntRange(1, MAX_GID)
+END_S = 2.0
+
+
+@click.command()
+@click.argument("gids", nargs=-1, required=True, type=GID, metavar="GID...")
+@click.option(
+    "--from",
+    "paths",
+    multiple=True,
+    type=click.Path(exists=True, path_type=Path),
+    help="The directory of a surviving peer, or a backup. With several, each shard comes from its last copy.",
+)
+@click.option("--empty", is_flag=True, help="Shards of which there is no copy begin without keys.")
+@click.option(
+    "--to",
+    "targets",
+    multiple=True,
+    type=GID,
+    metavar="GID",
+    help="The group that gets the shards. A new one joins.  [default: the other members]",
+)
+@yes_option
+@client_options
+def recover(
+    gids: tuple[int, ...],
+    paths: tuple[Path, ...],
+    empty: bool,
+    targets: tuple[int, ...],
+    yes: bool,
+    folder: Path,
+    connect: str | None,
+    deadline: float | None,
+    as_json: bool,
+) -> None:
+    """Bring back the shards of groups that have lost their majority for good. It can be interrupted and run again.
+
+    Stop all peers of these groups first. The command says what may be lost, and asks. Then the groups are given up for ever,
+    and other groups serve their shards. A survivor's directory is only read. --deadline is how long it may get no further.
+
+    \b
+    Examples: shardkv recover 2 --from shardkv-data/server-2-0
+              shardkv recover 1 2 --from nightly.backup --to 3
+    --json: num, shards [gid per shard], may_be_lost [text].
+    """
+    from shardkv.tools.cluster.peer_calls import controller_client, network
+    from shardkv.tools.cluster.renewal import switch_off
+
+    if not paths and not empty:
+        fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", USAGE)
+    if both := set(gids) & set(targets):
+        fail(f"--to {min(both)}: a lost group never serves again; take a new number", USAGE)
+    cluster, token, controllers = seeds_of(folder, connect)
+    order = _Order(sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline)
+
+    async def work() -> tuple[ShardConfig, list[str]]:
+        async with network(cluster, token) as rpc:
+            with ExitStack() as stack:
+                done = await _recover(order, rpc, controller_client(rpc, controllers), stack)
+        if connect is None:
+            switch_off(folder, gids)
+        return done
+
+    config, losses = run(work)
+    if as_json:
+        put_out({"num": config.num, "shards": config.shards, "may_be_lost": losses})
+        return
+    click.echo(f"configuration {config.num}, without group {' and '.join(map(str, order.lost))}")
+    for gid in config.groups:
+        click.echo(f"  group {gid}: shards {' '.join(map(str, config.shards_of(gid))) or 'none'}")
+
+
+@dataclass(frozen=True)
+class _Order:
+    """The arguments. `folder` is None with --connect."""
+
+    lost: Sequence[int]
+    paths: Sequence[Path]
+    empty: bool
+    targets: Sequence[int]
+    yes: bool
+    folder: Path | None
+    deadline: float | None
+
+
+async def _recover(
+    order: _Order, rpc: RpcClient, client: ControllerClient, stack: ExitStack
+) -> tuple[ShardConfig, list[str]]:
+    from shardkv.ctrler import api
+    from shardkv.peer.replica import wall_ms
+    from shardkv.tools.cluster.settings import need_manifest
+    from shardkv.tools.recovery.copies import Cluster, open_sources
+    from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
+
+    manifest = None if order.folder is None else need_manifest(order.folder)
+    routing = await client.routing()
+    await _require_stopped(rpc, routing, manifest, order.lost)
+    tell("reading the copies")
+    cluster = Cluster(await api.cluster_id(client), len(routing.current.shards), order.lost)
+    sources = open_sources(stack, order.paths, cluster, wall_ms)
+    deadline_s = order.deadline or DEADLINE_S
+    recovery = Recovery(client, order.lost, sources, empty=order.empty, deadline_s=deadline_s, tell=tell)
+    plan = await recovery.plan()
+    if plan is None:
+        return await client.query(), []
+    if plan.posted is None:
+        _check_targets(order, routing, manifest, (await api.repairs(client))[1])
+    losses = _ask(order, plan)
+    new_groups = {} if plan.posted is not None else await _targets(order, routing)
+    return await recovery.carry_out(plan, new_groups), losses
+
+
+async def _require_stopped(rpc: RpcClient, routing: Routing, manifest: Manifest | None, lost: Collection[int]) -> None:
+    import trio
+
+    from shardkv.tools.cluster.peer_calls import peer_statuses
+
+    addresses = {at for gid in lost for at in routing.addresses.get(gid, ())}
+    addresses |= {at for gid in lost if manifest and gid in manifest.groups for at in manifest.groups[gid].addresses}
+    for pause_s in (0.0, END_S):  # a peer that was told to stop takes a moment
+        await trio.sleep(pause_s)
+        statuses = await peer_statuses(rpc, {at: at for at in sorted(addresses)})
+        if not (running := sorted(status["name"] for status in statuses.values() if status["gid"] in lost)):
+            return
+    fail(
+        f"{', '.join(running)} still {'runs' if len(running) == 1 else 'run'}: stop all peers of a lost group first "
+        "(`shardkv peer stop NAME`). If a majority of them is well, `shardkv peer replace` loses nothing",
+        USAGE,
+    )
+
+
+def _check_targets(order: _Order, routing: Routing, manifest: Manifest | None, retired: Collection[int]) -> None:
+    members = {gid for gid in routing.current.groups if gid not in (*order.lost, *retired)}
+    if not members and not order.targets:
+        fail("no group is left to take the shards: name a new one with --to GID", USAGE)
+    for gid in order.targets:
+        if gid in retired:
+            fail(f"--to {gid}: this group was given up; take a new number", USAGE)
+        if gid not in members and (manifest is None or not (manifest.local or gid in manifest.groups)):
+            fail(
+                f"--to {gid}: no such member, and no such group in cluster.toml: see `shardkv group add --help`", USAGE
+            )
+
+
+def _ask(order: _Order, plan: Plan) -> list[str]:
+    """Say what will be done, and ask. Returns what may be lost."""
+    groups = f"group {' and '.join(map(str, order.lost))}"
+    losses = [f"{what}. May be lost: {loss}" for what, loss in plan.lines()]
+    head = "A recovery runs already. These shards are left" if plan.posted else f"The shards of {groups} come back"
+    click.echo("\n  ".join([f"{head}:", *(losses or ["none"])]), err=True)
+    click.echo(
+        f"Stop all machines of {groups}, and keep them off. A majority of them that runs and cannot reach the controllers "
+        "would take writes from clients that cannot either, and those writes would be lost.",
+        err=True,
+    )
+    confirm(f"Give up {groups} for ever?", yes=order.yes)
+    return losses
+
+
+async def _targets(order: _Order, routing: Routing) -> Addresses:
+    """The groups of --to, with the addresses of new ones. In a cluster of `up` these are made and started."""
+    from shardkv.tools.cluster.local import USABLE_S, LocalCluster
+    from shardkv.tools.cluster.renewal import named_addresses
+
+    found: dict[int, dict[str, str]] = {gid: {} for gid in order.targets}
+    for gid in found.keys() - routing.current.groups.keys():
+        assert order.folder is not None, "it was checked"
+        cluster = LocalCluster(order.folder, tell)
+        if cluster.manifest.local:
+            sizes = [len(group.addresses) for lost, group in cluster.manifest.groups.items() if lost in order.lost]
+            with cluster.locked(there=True):
+                cluster._start_group(gid, max(sizes, default=3))
+            await cluster.leader(gid, USABLE_S)
+        found[gid] = named_addresses(cluster.manifest, gid)
+    return found

@@ -1,0 +1,152 @@
+"""Old copies of shards: in the directory of a peer that has survived its group, or in a backup.
+
+**The rule**: a survivor's whole log is applied, not only what it knows to be committed. A follower learns of a commit after
+the client does, and stores that later still. So the end of its log has acknowledged writes. It may also have writes that
+were never acknowledged: their clients were told that the outcome is unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from shardkv.machine.shards import State, brought_by
+from shardkv.machine.versioned import HASH_MODULUS, row_hash
+from shardkv.places import peer_name
+from shardkv.protocol import first_count
+from shardkv.raftlog.storage import read_applied, read_boot, read_clock, read_entries, read_time
+from shardkv.raftlog.types import ZERO, LogId
+from shardkv.store.engine import StoreError
+from shardkv.tools.backup.file import open_backup
+from shardkv.tools.backup.source import OldShards, StoredShards
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.inspect.directory import View, open_peer
+from shardkv.tools.inspect.state import joins, overlaid
+
+
+class ShardCopy(NamedTuple):
+    """One shard of a source. `changes` is its count of changes, which never falls: the copy with the highest is the last
+    one. It is -1 if it cannot be compared. `arrived` is the change that has brought it, if the source serves it."""
+
+    changes: int
+    arrived: int = 0
+
+
+@dataclass(frozen=True)
+class Source:
+    """Where shards can come from. `name` and `loss` are for people: what it is, and what it may lack. `highest` is the
+    highest number of a change that it shows. `keys` reads and checks some of its shards.
+
+    A survivor also has the group and the position of its last entry.
+    """
+
+    name: str
+    loss: str
+    shards: Mapping[int, ShardCopy]
+    highest: int
+    keys: Callable[[Collection[int]], OldShards]
+    gid: int = 0
+    last: LogId = ZERO
+
+
+def number_in(changes: int) -> int:
+    """The number of the last change that has lifted a shard's count of changes (`shardkv.protocol.first_count`)."""
+    return changes // (first_count(3) - first_count(2))
+
+
+def _when(time_ms: int) -> str:
+    return datetime.fromtimestamp(min(time_ms / 1000, 1e11), UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callable[[], int]) -> Source:
+    """The shards in a view of a peer, with its whole log applied. Valid until `stack` is closed. Raises `StoreError`."""
+    assert view.log is not None, "a peer of a shard group has a log"
+    stored, time_ms = read_applied(view.meta)[0], read_time(view.meta)
+    player = stack.enter_context(overlaid(view, stored))
+    for entry in read_entries(view.log, stored.index + 1) if joins(view.log, stored) else ():
+        player.play(entry)
+        time_ms = max(time_ms, entry.time_ms)
+    clock = read_clock(view.log, read_boot(view.log))
+    keys = StoredShards(view.machine, player.view, lambda: max(time_ms, 0 if clock is None else clock.at(wall_ms())))
+    records = dict(enumerate(view.machine.records(player.view, slice(None))))
+    shards = {
+        shard: ShardCopy(record.changes, brought_by(record) if record.state is State.SERVING else 0)
+        for shard, record in records.items()
+        if record.state in (State.SERVING, State.FROZEN)
+    }
+    name, (term, index) = peer_name(gid, peer), player.at
+    when = "" if clock is None else f", whose last sign of life is from {_when(clock.wall_ms)}"
+    return Source(
+        f"{name} up to entry {term}:{index}",
+        f"writes that never reached {name}{when}",
+        shards,
+        max(max(record.num, number_in(record.changes)) for record in records.values()),
+        lambda wanted: _checked(keys, wanted, name),
+        gid,
+        player.at,
+    )
+
+
+def _checked(keys: StoredShards, shards: Iterable[int], name: str) -> StoredShards:
+    for shard in shards:
+        total = sum(row_hash(key, row) for key, row in keys.rows(shard, b"")) % HASH_MODULUS
+        if total.to_bytes(16, "big") != keys.summary(shard).hash:
+            raise StoreError(f"{name}: the keys of shard {shard} do not have the hash that its record says")
+    return keys
+
+
+class Cluster(NamedTuple):
+    """What a source must fit: the cluster's id and its number of shards, and the groups that are lost."""
+
+    id: bytes
+    shards: int
+    lost: Collection[int]
+
+
+def open_sources(stack: ExitStack, paths: Sequence[Path], cluster: Cluster, wall_ms: Callable[[], int]) -> list[Source]:
+    """Read directories of peers and backups. Of the survivors of one group only the one with the latest log is returned, as
+    Raft would have elected it. Raises `Failure`, `StoreError` and `OSError`."""
+    found = [(_directory if path.is_dir() else _backup)(stack, path, cluster, wall_ms) for path in dict.fromkeys(paths)]
+    latest = {source.gid: source for source in sorted(found, key=lambda source: source.last)}
+    return [source for source in found if not source.gid or latest[source.gid] is source]
+
+
+def _directory(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[], int]) -> Source:
+    peer = stack.enter_context(open_peer(path))
+    if peer.stamp.cluster != cluster.id:
+        fail(f"{path} is a directory of another cluster", USAGE)
+    if peer.stamp.gid not in cluster.lost:
+        fail(f"{path} is the directory of {peer.name}, and group {peer.stamp.gid} is not named as lost", USAGE)
+    if peer.running:
+        fail(f"{peer.name} still runs on {path}: stop it first", USAGE)
+    try:
+        return survivor(stack, peer.stamp.gid, peer.stamp.peer, stack.enter_context(peer.view(cluster.shards)), wall_ms)
+    except StoreError as error:
+        raise StoreError(f"{path}: {error}; `shardkv inspect repair` may make a copy that can be used") from error
+
+
+def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[], int]) -> Source:
+    with open_backup(path) as reader:
+        changes = {head.shard: head.changes for head, _ in reader.pages()}
+    totals, header = reader.totals, reader.header
+
+    def keys(wanted: Collection[int]) -> OldShards:
+        with open_backup(path) as again:
+            spool = stack.enter_context(closing(Spool(again, cluster.shards, wall_ms, wanted)))
+        if spool.totals.digest != totals.digest:
+            fail(f"{path} has changed while it was read", USAGE)
+        return spool
+
+    own = (header.cluster, header.shards) == (cluster.id, cluster.shards)
+    return Source(
+        f"the backup of {_when(header.began_ms)}" + ", of ANOTHER cluster or a folder" * (not own),
+        "all writes since that backup",
+        {shard: ShardCopy(changes[shard] if own else -1) for shard in range(cluster.shards)},
+        max(header.num, number_in(totals.changes)),
+        keys,
+    )

@@ -1,0 +1,274 @@
+"""One recovery, from the operator's side: choose the last copy of each shard, retire the lost groups, and copy.
+
+**The rule**: `plan` changes nothing. `carry_out` keeps nothing of its own: after an interruption, a new plan goes on with the
+shards that are not served yet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import trio
+
+from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.router import Routing
+from shardkv.config import ShardConfig
+from shardkv.ctrler import api
+from shardkv.ctrler.api import Addresses, ControllerClient, RecoveryOrder
+from shardkv.ctrler.config_store import Change
+from shardkv.ctrler.moves import ChangeOver, Move, Mover, ShardGroup, UnexpectedReply
+from shardkv.ctrler.rebuild import holdings, listed, need_level
+from shardkv.ctrler.repairs import RECOVERY, Repairs
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.machine.shards import State
+from shardkv.protocol import Code, error, first_count
+from shardkv.replies import Holdings
+from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
+from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
+
+DEADLINE_S = 60.0
+"""How long a recovery may get no further."""
+LOOK_S = 0.1
+
+EMPTY = Source("no copy: they begin empty", "ALL THEIR KEYS", {}, 0, lambda shards: NoKeys())
+
+
+@dataclass
+class Plan:
+    """Where each shard of the lost groups comes from. `held` is {shard: member} for those whose last copy is at a member.
+    `arrived` are the moves of the running change that a survivor shows as finished. `posted` is the configuration of this
+    recovery, if it runs already."""
+
+    sources: dict[int, Source] = field(default_factory=dict)
+    held: dict[int, int] = field(default_factory=dict)
+    arrived: list[tuple[int, int]] = field(default_factory=list)
+    highest: int = 0
+    posted: ShardConfig | None = None
+
+    def by_source(self) -> list[tuple[Source, list[int]]]:
+        """Each source that is used, with its shards."""
+        used = {id(source): source for source in self.sources.values()}.values()
+        return [(source, [shard for shard, its in self.sources.items() if its is source]) for source in used]
+
+    def lines(self) -> list[tuple[str, str]]:
+        """For people: what comes from where, and what may be lost by that."""
+        found = [(f"{listed('shard', shards)} from {one.name}", one.loss) for one, shards in self.by_source()]
+        for gid in sorted(set(self.held.values())) if self.posted is None else ():
+            shards = [shard for shard, holder in self.held.items() if holder == gid]
+            found.append(
+                (f"{listed('shard', shards)} from group {gid}", "writes since they began to move away from it")
+            )
+        return found
+
+
+class _Relayed:
+    """A `ShardGroup` whose commands the controllers pass on."""
+
+    addresses: tuple[str, ...] = ()
+
+    def __init__(self, client: ControllerClient, gid: int) -> None:
+        self._client = client
+        self.gid = gid
+        self.wrong_servers: dict[str, str] = {}
+
+    async def call(
+        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
+    ) -> list[Any]:
+        """Only commands are passed on."""
+        return error(Code.REFUSED, "it is at another level than the controllers")
+
+    async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
+        """See `ShardGroup`."""
+        return await api.pass_on(self._client, self.gid, command, deadline_s, attempt_s)
+
+
+class Recovery:
+    """The recovery of the groups `lost`. Shards that none of the `sources` has begin `empty`, or stop it."""
+
+    def __init__(
+        self,
+        client: ControllerClient,
+        lost: Collection[int],
+        sources: Sequence[Source],
+        *,
+        empty: bool = False,
+        deadline_s: float = DEADLINE_S,
+        tell: Callable[[str], None] = lambda line: None,
+    ) -> None:
+        self._client = client
+        self._lost = sorted(set(lost))
+        self._sources = sources
+        self._empty = empty
+        self._deadline_s = deadline_s
+        self._tell = tell
+        self._num = 0
+        """That of the change, once it is posted."""
+        self._until = 0.0
+
+    # --- to plan -----------------------------------------------------------------------------------------------------
+
+    async def plan(self) -> Plan | None:
+        """None if these groups have been recovered already. Raises `Refused`, `Unavailable`."""
+        client, lost = self._client, set(self._lost)
+        need_level(await api.cluster_level(client), "a recovery")
+        routing = await client.routing()
+        made, retired = await api.repairs(client)
+        current, following = routing.current, routing.next
+        if not current.num:
+            raise Refused("the controllers have no configuration: run `shardkv ctrl rebuild` first")
+        if strangers := lost - routing.addresses.keys() - retired:
+            raise Refused(f"group {min(strangers)} is no member of the configuration, and so has no shards")
+        if not lost & routing.addresses.keys():
+            return None
+        plan = Plan()
+        running = [one for one in made if one.kind == RECOVERY and one.num > current.num and lost & set(one.lost)]
+        if running and set(running[0].lost) != lost & current.groups.keys():
+            raise Refused(
+                f"a recovery of {listed('group', running[0].lost)} runs: name these, or run `shardkv ctrl cancel`"
+            )
+        if running:
+            plan.posted = following
+        elif following is not None:
+            plan.arrived = [
+                (shard, following.num)
+                for source in self._sources
+                for shard, copy in source.shards.items()
+                if copy.arrived == following.num and following.shards[shard] == source.gid
+            ]
+        known_lost = lost | Repairs(retired=frozenset(retired), made=tuple(made)).lost
+        members = await self._members((plan.posted or current).groups.keys() - known_lost)
+        shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
+        self._choose(plan, sorted(shards), members)
+        return plan
+
+    async def _members(self, gids: Collection[int]) -> dict[int, Holdings]:
+        found = {}
+        for gid in sorted(gids):
+            try:
+                found[gid] = await holdings(_Relayed(self._client, gid))
+            except Unavailable as silence:
+                raise Unavailable(f"group {gid} does not answer either: start it, or name it as lost, too") from silence
+        return found
+
+    def _choose(self, plan: Plan, shards: Sequence[int], members: dict[int, Holdings]) -> None:
+        records = [record for found in members.values() for record in found.shards.values()]
+        plan.highest = max([0, *(one.highest for one in self._sources), *(number_in(one.changes) for one in records)])
+        missing = []
+        for shard in shards:
+            offers = [source for source in self._sources if shard in source.shards]
+            best = max(offers, key=lambda source: (source.shards[shard].changes, source.gid), default=EMPTY)
+            holder, changes = _holder(shard, members, plan.posted)
+            if holder and (plan.posted is not None or changes > best.shards.get(shard, ShardCopy(-1)).changes):
+                plan.held[shard] = holder
+            elif offers or self._empty:
+                plan.sources[shard] = best
+            else:
+                missing.append(shard)
+        if missing:
+            raise Refused(f"no copy of {listed('shard', missing)}: give another --from, or go on without keys: --empty")
+
+    # --- to carry it out ---------------------------------------------------------------------------------------------
+
+    async def carry_out(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
+        """Do what the operator has agreed to. The shards go to `new_groups`, or without any to the other members. Returns the
+        configuration afterwards. Raises `Refused`, `Unavailable`, `Maybe`, and as `Source.keys`."""
+        self._tell("checking the keys")
+        keys: dict[int, OldShards] = {}
+        for source, shards in plan.by_source():
+            keys |= dict.fromkeys(shards, source.keys(shards))
+        config = plan.posted
+        if config is None:
+            await api.retire(self._client, self._lost, plan.arrived)
+            plan = await self._plan_again(plan)
+            config = await self._post(plan, new_groups)
+        self._num = config.num
+        waiting = (await self._client.query()).num < config.num
+        with suppress(ChangeOver):
+            for shard in sorted(plan.sources) if waiting else ():
+                await self._copy(shard, keys[shard], config)
+        current = (
+            await self._wait(lambda routing: routing.current.num >= config.num, "the change has not ended")
+        ).current
+        if left := current.groups.keys() & self._lost:
+            raise Refused(f"change {config.num} was cancelled: {listed('group', left)} must be recovered again")
+        return current
+
+    async def _wait(self, holds: Callable[[Routing], bool], what: str) -> Routing:
+        with trio.move_on_after(self._deadline_s):
+            while not holds(routing := await self._client.routing(deadline_s=None)):
+                await trio.sleep(LOOK_S)
+            return routing
+        raise Maybe(f"{what} after {self._deadline_s:g} s: see `shardkv ctrl status`, and run this again")
+
+    async def _plan_again(self, agreed: Plan) -> Plan:
+        """The plan when the running change has ended. It may have taken shards from the lost groups, or left them some."""
+        await self._wait(lambda routing: routing.next is None, "another change still runs")
+        plan = await self.plan() or Plan()
+        known = agreed.held.items() | {(shard, id(source)) for shard, source in agreed.sources.items()}
+        if not plan.held.items() | {(shard, id(source)) for shard, source in plan.sources.items()} <= known:
+            raise Refused("the shards of the lost groups have changed meanwhile: run this again")
+        return plan
+
+    async def _post(self, plan: Plan, new_groups: Addresses) -> ShardConfig:
+        """Ask for the change, and return its configuration as soon as it is posted."""
+        text = "; ".join(what for what, _ in plan.lines())[: api.TEXT_MAX]
+        order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(api.recover, self._client, order)
+            routing = await self._wait(
+                lambda routing: (routing.next or routing.current).groups.keys().isdisjoint(self._lost),
+                "the recovery has not begun",
+            )
+            nursery.cancel_scope.cancel()
+        return routing.next if routing.next and routing.current.groups.keys() & self._lost else routing.current
+
+    async def _copy(self, shard: int, keys: OldShards, config: ShardConfig) -> None:
+        gid = config.shards[shard]
+        self._tell(f"copying shard {shard} to group {gid}")
+        self._progress(0)
+        source = ShardSource(keys, first_count(config.num), self._progress)
+        mover = Mover(
+            Change(config), self, lambda *step: None, trio.current_time, level=await api.cluster_level(self._client)
+        )
+        try:
+            await mover.move(Move(shard, source, _Relayed(self._client, gid)))
+        except UnexpectedReply as reply:
+            raise Refused(str(reply)) from reply
+
+    def _progress(self, size: int) -> None:
+        self._until = trio.current_time() + self._deadline_s
+
+    # --- as `StoredChange` -------------------------------------------------------------------------------------------
+
+    async def check(self, group: ShardGroup) -> None:
+        """Raises `ChangeOver`, and `Unavailable` at the deadline."""
+        status = await self._client.status(deadline_s=self._deadline_s)
+        if status["current"] >= self._num or status["cancelled"]:
+            raise ChangeOver(f"change {self._num} is over")
+        if trio.current_time() >= self._until:
+            raise Unavailable(
+                f"group {group.gid} takes nothing for {self._deadline_s:g} s: start it, and run this again"
+            )
+
+    async def record_install(self, shard: int) -> None:
+        """The controllers have recorded all of them."""
+
+    async def target_is_silent(self, shard: int) -> None:
+        """Wait for it."""
+
+
+def _holder(shard: int, members: dict[int, Holdings], posted: ShardConfig | None) -> tuple[int, int]:
+    """The member with the last copy of a shard, and its count of changes; (0, 0) if there is none. While the recovery runs,
+    only the shard's new group counts."""
+    copies = [
+        (record.changes, gid)
+        for gid, found in members.items()
+        if (record := found.shards.get(shard)) is not None
+        and record.state in (State.SERVING, State.FROZEN)
+        and (posted is None or (posted.shards[shard], record.state) == (gid, State.SERVING))
+    ]
+    changes, gid = max(copies, default=(0, 0))
+    return gid, changes
