@@ -135,11 +135,11 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     Example: shardkv ctrl renew
     --json: files [path of each settings file that must be copied].
     """
-    from shardkv.tools.cli.serve import _addresses
+    from shardkv.tools.cli.serve import checked_addresses
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.renewal import refuse_if_working, renew_controllers
 
-    new = _addresses("--ctrl", ",".join(addresses)) if addresses else ()
+    new = checked_addresses("--ctrl", ",".join(addresses)) if addresses else ()
     cluster = LocalCluster(folder, tell)
     run(lambda: refuse_if_working(cluster.manifest))
     click.echo(LOST_WITH_THEM, err=True)
