@@ -17,6 +17,9 @@ A cycle in this graph has no explanation. Its edges say what is wrong, in Adya's
     G-single    with one rw: for example a lost update, or a read that saw one half of a transaction
     G2          with several rw: for example write skew
 
+Snapshot isolation allows only cycles in which two rw follow each other (Cerone and Gotsman, 2016). So at this level a G2 is
+looked at again, and is "G-nonadjacent" if it has another cycle: for example a long fork.
+
 If the cycle needs an rt edge, the name ends in "-realtime". A transaction with an unknown outcome counts if somebody has
 read what it appended.
 """
@@ -25,15 +28,16 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
-from shardkv.tools.checker.history import NOT_TOLD, Op, frozen, text_of
+from shardkv.tools.checker.history import FOREVER, NOT_TOLD, Op, frozen, text_of
 from shardkv.tools.checker.search import STEPS_MAX, KeyVerdict, Model, Verdict
 
 FORBIDDEN = {
     "read uncommitted": ("G0",),
     "read committed": ("G0", "G1a", "G1b", "G1c"),
-    "snapshot isolation": ("G0", "G1a", "G1b", "G1c", "G-single"),
+    "snapshot isolation": ("G0", "G1a", "G1b", "G1c", "G-single", "G-nonadjacent"),
     "serializable": ("G0", "G1a", "G1b", "G1c", "G-single", "G2"),
 }
 """The anomalies that each level of isolation forbids. "strict serializable" forbids all, also those in real time."""
@@ -113,15 +117,22 @@ class AppendModel(Model):
 
     def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
-        transactions = _Transactions(list(history), self.initial)
+        transactions = _Transactions([*map(_settled, history)], self.initial)
         forbidden = FORBIDDEN.get(self._rule)
         count = len(transactions.ops)
         found = [
             KeyVerdict(self, b"", "illegal", count, stuck=one.ops, conflict=one.ops, why=(one.name, *one.why))
-            for one in transactions.anomalies(realtime=forbidden is None)
+            for one in transactions.anomalies(self._rule)
             if forbidden is None or one.name in (*forbidden, *NEVER)
         ]
         return Verdict(found[:REPORTED] or [KeyVerdict(self, b"", "ok", count)])
+
+
+def _settled(op: Op) -> Op:
+    """With the outcome that the server's log has shown. If it did happen, then at any time after its start."""
+    if op.result != "maybe" or op.happened is None:
+        return op
+    return replace(op, result="ok", end=FOREVER) if op.happened else replace(op, result="failed")
 
 
 def steps_of(op: Op) -> list[Step]:
@@ -157,6 +168,8 @@ class _Transactions:
         """By list and element: who appended it."""
         self.last: dict[tuple[int, Any], Any] = {}
         """By transaction and list: the last element that it appended."""
+        self.previous: dict[tuple[Any, Any], Any] = {}
+        """By list and element: what its transaction had appended to the list just before, if anything."""
         for number, steps in enumerate(self.steps):
             for step in steps:
                 if step.found is None:
@@ -164,6 +177,8 @@ class _Transactions:
                     if known:
                         raise ValueError(f"{text_of(step.element)} is appended to list {step.key} twice: {ops[number]}")
                     self.writer[step.key, step.element] = number
+                    if (number, step.key) in self.last:
+                        self.previous[step.key, step.element] = self.last[number, step.key]
                     self.last[number, step.key] = step.element
         self.reads = [read for number in range(len(ops)) for read in self._reads(number)]
 
@@ -176,29 +191,38 @@ class _Transactions:
             else:
                 yield Read(number, key, found, len(found) - own[key])
 
-    def anomalies(self, *, realtime: bool) -> Iterator[Anomaly]:
+    def anomalies(self, isolation: str) -> Iterator[Anomaly]:
         """All that was found. Cycles are searched only if each read is possible by itself."""
-        wrong = list(self._internal())
+        wrong = list(self._internal(repeatable=isolation not in ("read uncommitted", "read committed")))
         if not wrong:
             wrong += [one for read in self.reads for one in self._read(*read)]
         yield from wrong
         if not any(one.name in NEVER for one in wrong):
-            yield from _Graph(self, realtime=realtime).anomalies()
+            graph = _Graph(self, realtime=isolation not in FORBIDDEN)
+            yield from graph.anomalies(snapshots=isolation == "snapshot isolation")
 
-    def _internal(self) -> Iterator[Anomaly]:
-        """Transactions that do not see what they did themselves."""
+    def _internal(self, *, repeatable: bool) -> Iterator[Anomaly]:
+        """Transactions that do not see what they did themselves. If reads are `repeatable`, all reads of a list in one
+        transaction show the same of the others."""
         for op, steps in zip(self.ops, self.steps, strict=True):
             known: dict[Any, tuple[Any, ...]] = {}
             added: dict[Any, tuple[Any, ...]] = defaultdict(tuple)
             for key, element, found in steps:
                 if found is None:
                     added[key] += (element,)
+                    if key in known and element in known[key]:
+                        why = f"1 read {text_of(element)} in list {key} before it appended that itself"
+                        yield Anomaly("internal", (op,), (why,))
+                        break
                     continue
-                own = added[key]
-                if found != known[key] + own if key in known else found[len(found) - len(own) :] != own:
+                others = found[: max(len(found) - len(added[key]), 0)]
+                if found != others + added[key]:
                     yield Anomaly("internal", (op,), (f"1 does not see in list {key} what it did itself",))
                     break
-                known[key], added[key] = found, ()
+                if repeatable and known.get(key, others) != others:
+                    yield Anomaly("internal", (op,), (f"1 read list {key} twice, and saw a change by others",))
+                    break
+                known[key] = max(known.get(key, ()), others, key=len)
 
     def _read(self, number: int, key: Any, found: tuple[Any, ...], others: int) -> Iterator[Anomaly]:
         """What is wrong with one read, whatever the others did."""
@@ -213,7 +237,7 @@ class _Transactions:
             if len(set(found)) < len(found):
                 yield Anomaly("impossible read", (op,), (f"1 read an element of list {key} twice",))
             self.longest[key], self.reader[key] = found, number
-        for element in found[len(longest) :]:
+        for place, element in enumerate(found[len(longest) :], len(longest)):
             writer = self.writer.get((key, element))
             if writer is None:
                 why = f"1 read {text_of(element)} in list {key}, and nobody appended it"
@@ -221,6 +245,9 @@ class _Transactions:
             elif self.ops[writer].result in ("failed", "refused"):
                 why = f"2 read {text_of(element)} in list {key}, and 1, which appended it, was aborted"
                 yield Anomaly("G1a", (self.ops[writer], op), (why,))
+            elif (key, element) in self.previous and (first := self.previous[key, element]) not in found[:place]:
+                why = f"2 read {text_of(element)} in list {key}, but not after {text_of(first)}, which 1 appended first"
+                yield Anomaly("impossible read", (self.ops[writer], op), (why,))
         writer = self.writer.get((key, found[others - 1])) if others else None
         if writer is not None and writer != number and self.last[writer, key] != found[others - 1]:
             why = f"2 read list {key} before 1 had appended {text_of(self.last[writer, key])}, too"
@@ -244,6 +271,12 @@ class _Graph:
         for (key, element), number in writer.items():
             if number in happened and element not in shown.get(key, ()):
                 later[key][number] = None
+        self.later = later
+        self.unread: dict[int, list[Any]] = defaultdict(list)
+        """By transaction: the lists for which it is in `later`."""
+        for key, numbers in later.items():
+            for number in numbers:
+                self.unread[number].append(key)
         moments = {key: len(self.ops) + place for place, key in enumerate(later)}
         self.edges += [[Edge(number) for number in numbers] for numbers in later.values()]
 
@@ -286,10 +319,14 @@ class _Graph:
 
     # --- cycles -------------------------------------------------------------------------------------------------------
 
-    def anomalies(self) -> Iterator[Anomaly]:
-        """One for each group of transactions that all come before each other: the worst, with a short cycle."""
-        for group in self._groups({"", "ww", "wr", "rw", "rt"}):
+    def anomalies(self, *, snapshots: bool) -> Iterator[Anomaly]:
+        """One for each group of transactions that all come before each other: the worst, with a short cycle. With
+        `snapshots`, it is a G2 only if snapshot isolation allows all cycles of the group."""
+        for group in _groups(self.edges, {"", "ww", "wr", "rw", "rt"}):
             name, edges = self._worst(group)
+            if snapshots and name == "G2" and (cycle := self._without_two_rw(group)):
+                edges = self._joined(cycle)
+                name = "G-single" if sum(edge.kind == "rw" for _, edge in edges) < 2 else "G-nonadjacent"
             numbers = {number: place for place, (number, _) in enumerate(edges, 1)}
             why = [_words(edge, numbers[number], numbers[edge.to]) for number, edge in edges]
             yield Anomaly(name, tuple(self.ops[number] for number in numbers), tuple(why))
@@ -297,10 +334,44 @@ class _Graph:
     def _worst(self, group: set[int]) -> tuple[str, list[tuple[int, Edge]]]:
         for suffix, more in (("", ()), ("-realtime", ("rt",))):
             for name, first, others in CYCLES:
-                inner = next(self._groups({"", first, *others, *more}, group), None)
+                inner = next(_groups(self.edges, {"", first, *others, *more}, group), None)
                 if inner is not None and (cycle := self._cycle(first, {"", *others, *more}, inner)):
                     return name + suffix, self._joined(cycle)
         raise AssertionError("a group without a cycle")
+
+    def _without_two_rw(self, group: set[int]) -> list[tuple[int, Edge]]:
+        """A cycle in which no rw edge follows another one. An empty list if there is none.
+
+        It is searched in a graph that has each node twice: the odd one is reached by rw, and is not left by it.
+        """
+        nodes = sorted(group)
+        places = {number: 2 * place for place, number in enumerate(nodes)}
+        doubled = [
+            [
+                edge._replace(to=places[edge.to] + (edge.kind == "rw" or (after_rw and not edge.kind)))
+                for edge in self._with_conflicts(number)
+                if edge.to in group and not (after_rw and edge.kind == "rw")
+            ]
+            for number in nodes
+            for after_rw in (False, True)
+        ]
+        inner = next(_groups(doubled, {"", "ww", "wr", "rw", "conflict"}), None)
+        if inner is None:
+            return []
+        walk = _round_trip(doubled, min(inner))
+        cycle = [(nodes[at // 2], edge._replace(to=nodes[edge.to // 2])) for at, edge in _each_once(walk)]
+        first = next(place for place, (number, _) in enumerate(cycle) if number < len(self.ops))
+        return cycle[first:] + cycle[:first]
+
+    def _with_conflicts(self, number: int) -> Iterator[Edge]:
+        """The edges of a node. With snapshots, two that append to the same list do not overlap. So the one that did not
+        see the other was the first, as with ww, even if no read shows the order of their elements."""
+        for edge in self.edges[number]:
+            if edge.kind == "rw":
+                ends = [edge.to] if edge.to < len(self.ops) else self.later[edge.key]
+                for key in self.unread.get(number, ()):
+                    yield from (Edge(end, "conflict", edge.key) for end in ends if end in self.later[key])
+        yield from self.edges[number]
 
     def _cycle(self, first: str, others: set[str], group: set[int]) -> list[tuple[int, Edge]]:
         """A short cycle with one edge of the kind `first`, and else only `others`. An empty list if there is none.
@@ -368,49 +439,78 @@ class _Graph:
         first = min(range(len(found)), key=lambda place: self.ops[found[place][0]].start)
         return found[first:] + found[:first]
 
-    def _groups(self, kinds: set[str], within: set[int] | None = None) -> Iterator[set[int]]:
-        """Groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
-        count = len(self.edges)
-        index, low = [-1] * count, [0] * count
-        on_stack = [False] * count
-        stack: list[int] = []
-        number = 0
-        for root in range(count) if within is None else sorted(within):
-            if index[root] >= 0:
-                continue
-            work = [(root, iter(self.edges[root]))]
-            index[root] = low[root] = number
-            number += 1
-            stack.append(root)
-            on_stack[root] = True
-            while work:
-                node, edges = work[-1]
-                for to, kind, _ in edges:
-                    if kind not in kinds or (within is not None and to not in within):
-                        continue
-                    if index[to] < 0:
-                        index[to] = low[to] = number
-                        number += 1
-                        stack.append(to)
-                        on_stack[to] = True
-                        work.append((to, iter(self.edges[to])))
-                        break
-                    if on_stack[to] and index[to] < low[node]:
-                        low[node] = index[to]
-                else:
-                    work.pop()
-                    if work and low[node] < low[work[-1][0]]:
-                        low[work[-1][0]] = low[node]
-                    if low[node] == index[node]:
-                        place = len(stack) - 1
-                        while stack[place] != node:
-                            place -= 1
-                        group = stack[place:]
-                        del stack[place:]
-                        for one in group:
-                            on_stack[one] = False
-                        if len(group) > 1:
-                            yield set(group)
+
+def _groups(graph: Sequence[Sequence[Edge]], kinds: set[str], within: set[int] | None = None) -> Iterator[set[int]]:
+    """Groups of nodes that all reach each other by edges of these kinds (Tarjan's algorithm, without recursion)."""
+    count = len(graph)
+    index, low = [-1] * count, [0] * count
+    on_stack = [False] * count
+    stack: list[int] = []
+    number = 0
+    for root in range(count) if within is None else sorted(within):
+        if index[root] >= 0:
+            continue
+        work = [(root, iter(graph[root]))]
+        index[root] = low[root] = number
+        number += 1
+        stack.append(root)
+        on_stack[root] = True
+        while work:
+            node, edges = work[-1]
+            for to, kind, _ in edges:
+                if kind not in kinds or (within is not None and to not in within):
+                    continue
+                if index[to] < 0:
+                    index[to] = low[to] = number
+                    number += 1
+                    stack.append(to)
+                    on_stack[to] = True
+                    work.append((to, iter(graph[to])))
+                    break
+                if on_stack[to] and index[to] < low[node]:
+                    low[node] = index[to]
+            else:
+                work.pop()
+                if work and low[node] < low[work[-1][0]]:
+                    low[work[-1][0]] = low[node]
+                if low[node] == index[node]:
+                    place = len(stack) - 1
+                    while stack[place] != node:
+                        place -= 1
+                    group = stack[place:]
+                    del stack[place:]
+                    for one in group:
+                        on_stack[one] = False
+                    if len(group) > 1:
+                        yield set(group)
+
+
+def _round_trip(graph: Sequence[Sequence[Edge]], begin: int) -> list[tuple[int, Edge]]:
+    """A shortest cycle through a node that is on one: its edges, each with the node that it leaves."""
+    came: dict[int, tuple[int, Edge]] = {}
+    waiting = deque([begin])
+    while begin not in came:
+        node = waiting.popleft()
+        for edge in graph[node]:
+            if edge.to not in came:
+                came[edge.to] = node, edge
+                waiting.append(edge.to)
+    walk = [came[begin]]
+    while walk[-1][0] != begin:
+        walk.append(came[walk[-1][0]])
+    return walk[::-1]
+
+
+def _each_once(walk: list[tuple[int, Edge]]) -> list[tuple[int, Edge]]:
+    """A cycle of the graph with two nodes for each transaction, which has only one of them. The part from an odd node to
+    its even one is a cycle by itself, because the even one has all edges of the odd one."""
+    while True:
+        places = {node: place for place, (node, _) in enumerate(walk)}
+        odd = next((node for node in places if node % 2 and node - 1 in places), None)
+        if odd is None:
+            return walk
+        walk = (walk[places[odd] :] + walk[: places[odd]])[: (places[odd - 1] - places[odd]) % len(walk)]
+        walk[0] = odd - 1, walk[0][1]
 
 
 def _words(edge: Edge, one: int, other: int) -> str:
@@ -422,4 +522,6 @@ def _words(edge: Edge, one: int, other: int) -> str:
             return f"{other} read what {one} had appended to list {edge.key}"
         case "rw":
             return f"{one} read list {edge.key} without what {other} appended"
+        case "conflict":
+            return f"{one} read list {edge.key} without what {other} appended, and both appended to the same list"
     return f"{one} ended before {other} began"

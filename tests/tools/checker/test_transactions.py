@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import permutations
 from typing import Any
 
@@ -95,6 +96,26 @@ def test_an_unknown_transaction_counts_as_a_whole_once_a_part_was_read() -> None
     assert judge(ops, AppendModel()).failed[0].why[0] == "G-single"
 
 
+@pytest.mark.parametrize("level", [*FORBIDDEN, "strict serializable"])
+def test_the_steps_of_a_transaction_keep_their_order(level: str) -> None:
+    both, other = txn(append("x", 1), append("x", 2)), txn(append("x", 3))
+    for ops in ([txn(r("x", 1), append("x", 1))], [both, other, txn(r("x", 2, 1, 3))], [both, txn(r("x", 2))]):
+        assert judge(ops, AppendModel(isolation=level)).verdict == "illegal"
+
+
+@pytest.mark.parametrize("level", [*FORBIDDEN, "strict serializable"])
+def test_a_second_read_may_see_more_only_below_snapshot_isolation(level: str) -> None:
+    ops = [txn(append("x", 1)), txn(r("x"), r("x", 1), append("x", 2), r("x", 1, 2))]
+    assert judge(ops, AppendModel(isolation=level)).verdict == ("ok" if level.startswith("read") else "illegal")
+
+
+@pytest.mark.parametrize("happened", [True, False])
+def test_what_the_server_says_of_an_unknown_transaction_counts(happened: bool) -> None:
+    unknown = replace(txn(append("x", 1), append("y", 1), until=1, result="maybe"), happened=happened)
+    assert (judge([unknown, txn(r("x", 1))], AppendModel()).verdict == "ok") == happened
+    assert judge([unknown, txn(r("x"), at=5)], AppendModel()).verdict == "ok"
+
+
 def test_an_initial_state_and_a_misuse() -> None:
     assert judge([txn(r("x", 5, 1)), txn(append("x", 1))], AppendModel({"x": [5]})).verdict == "ok"
     assert judge([txn(r("x"))], AppendModel({"x": [5]})).verdict == "illegal"
@@ -172,6 +193,68 @@ def test_what_is_called_wrong_has_no_order() -> None:
         verdicts.append(judge(ops, AppendModel()).verdict == "ok")
         assert verdicts[-1] == has_an_order(ops), "\n".join(map(str, ops))
     assert 125 < sum(verdicts) < 245
+
+
+SNAPSHOTS = "snapshot isolation"
+
+
+@pytest.mark.parametrize(
+    ("name", "ops"),
+    [
+        ("G-single", [txn(r("x"), append("x", 1)), txn(r("x"), append("x", 2))]),
+        ("G-single", [txn(r("x"), append("y", 1), append("z", 1)), txn(r("y"), append("x", 1), append("z", 2))]),
+        ("G-nonadjacent", [txn(append("x", 1)), txn(append("y", 1)), txn(r("x", 1), r("y")), txn(r("x"), r("y", 1))]),
+    ],
+)
+def test_snapshots_allow_no_lost_update_and_no_long_fork(name: str, ops: list[Op]) -> None:
+    (found,) = judge(ops, AppendModel(isolation=SNAPSHOTS)).failed
+    assert found.why[0] == name and len(found.conflict) == len(ops) == len(found.why) - 1
+
+
+def has_snapshots(ops: Sequence[Op]) -> bool:
+    """Whether in some order of commits each has read an earlier state, and nobody has appended to its lists since."""
+    for order in permutations(ops):
+        states: list[dict[Any, tuple[Any, ...]]] = [{}]
+        for op in order:
+            mine = {key for kind, key, _ in op.answer if kind == "append"}
+            fresh = (state for state in states if all(state.get(key) == states[-1].get(key) for key in mine))
+            if not any(done(op.answer, state)[0] == op.answer for state in fresh):
+                break
+            states.append(done(op.answer, states[-1])[1])
+        else:
+            return True
+    return False
+
+
+def done(steps: Steps, before: dict[Any, tuple[Any, ...]]) -> tuple[Steps, dict[Any, tuple[Any, ...]]]:
+    """The answer to these steps, and the lists after them."""
+    lists, told = dict(before), []
+    for kind, key, value in steps:
+        if kind == "append":
+            lists[key] = (*lists.get(key, ()), value)
+        told.append((kind, key, value if kind == "append" else lists.get(key, ())))
+    return tuple(told), lists
+
+
+def with_stale_reads(rng: random.Random, count: int) -> list[Op]:
+    """Each transaction sees each list as it was at some earlier time. One more reads all of them at the end."""
+    states: list[dict[Any, tuple[Any, ...]]] = [{}]
+    ops = []
+    for number in range(count):
+        keys = [rng.choice("xyz") for _ in range(rng.randint(1, 3))]
+        steps = [append(key, 4 * number + at) if rng.random() < 0.4 else r(key) for at, key in enumerate(keys)]
+        ops.append(txn(*done(steps, {key: rng.choice(states).get(key, ()) for key in "xyz"})[0]))
+        states.append(done(steps, states[-1])[1])
+    return [*ops, txn(*done([r(key) for key in "xyz"], states[-1])[0])]
+
+
+def test_the_verdict_on_snapshots_is_that_of_trying_all_orders() -> None:
+    verdicts = []
+    for seed in range(200):
+        ops = with_stale_reads(random.Random(seed), 4)
+        verdicts.append(judge(ops, AppendModel(isolation=SNAPSHOTS)).verdict == "ok")
+        assert verdicts[-1] == has_snapshots(ops), "\n".join(map(str, ops))
+    assert 50 < sum(verdicts) < 175
 
 
 @pytest.mark.slow
