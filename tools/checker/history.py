@@ -328,18 +328,19 @@ def _check_outcome(row: dict[str, Any], kind: str, result: str, end: float) -> N
     given = {name.removesuffix("_hex") for name, value in row.items() if value is not None}
     if end == FOREVER and result not in ("maybe", "failed") and not row.get("happened"):
         raise BadHistory(f"the result is {result!r}, but there is no end: without one, the answer cannot be checked")
-    told = given & {"answer", "now", *(("value",) if kind == "get" else ())}
+    filled = {name.removesuffix("_hex") for name, value in row.items() if value}  # others write all fields of a struct
+    told = (filled if end == FOREVER else given) & {"answer", "now", *(("value",) if kind == "get" else ())}
     if told and "result" not in given and "happened" not in given:
         raise BadHistory(
             f'there is no result, so {min(told)} would not be checked: add "result": "ok" if it is the answer'
         )
     if row.get("happened") is not None and result != "maybe" and row["happened"] != (result == "ok"):
         raise BadHistory(f"happened contradicts the result {result!r}")
-    if kind == "get" and "version" in given:
+    if kind == "get" and "version" in filled and row["version"] != row.get("now"):
         raise BadHistory("a get has no condition, so version would not be checked: put what it found into now")
-    if kind == "get" and result == "no key" and (row.get("value") or row.get("value_hex") or row.get("now")):
+    if kind == "get" and result == "no key" and filled & {"value", "now"}:
         raise BadHistory("a get that found no key has no value and no version")
-    if kind == "delete" and "value" in given:
+    if kind == "delete" and "value" in filled:
         raise BadHistory("the value of a delete would not be checked: leave it out")
 
 

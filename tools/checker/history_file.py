@@ -11,7 +11,17 @@ from io import SEEK_END, BytesIO
 from typing import IO, Any, NamedTuple
 
 from shardkv.tools.checker.edn import read_edn
-from shardkv.tools.checker.history import DECODER, DEPTH_MAX, TOO_DEEP, BadHistory, Op, check_depth, op_of, text_of
+from shardkv.tools.checker.history import (
+    DECODER,
+    DEPTH_MAX,
+    NOT_TOLD,
+    TOO_DEEP,
+    BadHistory,
+    Op,
+    check_depth,
+    op_of,
+    text_of,
+)
 from shardkv.tools.checker.jepsen import Events
 from shardkv.tools.checker.search import Model
 from shardkv.user_files import text_lines
@@ -80,7 +90,7 @@ def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
 
 
 def _used_whole(op: Op, model: Model) -> Op:
-    if op.op in model._without_value and op.value not in (None, op.answer):
+    if op.op in model._without_value and op.value not in (None, op.answer) and (op.value or op.answer is NOT_TOLD):
         raise BadHistory(f"a {op.op} takes no value, so that would not be checked: put what it returned into answer")
     return op
 

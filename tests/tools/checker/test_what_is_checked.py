@@ -171,3 +171,21 @@ def test_the_page_lists_what_is_wrong_and_never_replaces_the_history(tmp_path):
 def test_control_characters_stay_text():
     code, output = run(lines({"client": "\x1b[2J", "op": "read", "answer": "\x1b]0;x\x07\nline"}), *REGISTER)
     assert code == 1 and "\x1b" not in output and "\nline" not in output
+
+
+def test_empty_fields_that_a_struct_writes_are_no_reason_to_refuse():
+    empty = {"value": "", "version": 0, "now": 0}
+    text = lines(
+        {**PUT, "now": 1},
+        {**GET, "value": "v", "version": 0, "now": 1},
+        {**GET, "value": "v", "version": 1, "now": 1},
+        {**GET, **empty, "result": None, "end": None},
+        {**PUT, "op": "delete", "value": ""},
+        {**GET, **empty, "result": "no key"},
+    )
+    assert run(text)[0] == 0
+    assert [run(lines(WRITE, {"op": "read", "value": 0, "answer": answer}), *REGISTER)[0] for answer in (1, 0)] == [
+        0,
+        1,
+    ]
+    assert run(lines(WRITE, {"op": "read", "value": 0}, {"op": "read", "answer": 1}), *REGISTER)[0] == 2
