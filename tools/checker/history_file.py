@@ -23,6 +23,7 @@ from shardkv.tools.checker.history import (
     text_of,
 )
 from shardkv.tools.checker.jepsen import Events
+from shardkv.tools.checker.models import is_ours
 from shardkv.tools.checker.search import Model
 from shardkv.user_files import text_lines
 
@@ -74,29 +75,36 @@ def _limited(file: IO[bytes] | gzip.GzipFile) -> bytes:
 def read_any(text: str, model: Model, *, by_key: bool = False) -> Read:
     """Read our format or Jepsen's, as JSON or EDN. Raises `BadHistory`."""
     if not JSON.match(text) and EDN.match(text):
-        return _of_jepsen(Events(read_edn(text), model, by_key=by_key))
+        return _of_jepsen(Events(read_edn(text), model, by_key=by_key), model)
     if not JSON.match(text) and TABLE.match(text[:200]):
         raise BadHistory("line 1: this is Jepsen's table for people: use the history.edn beside it")
     rows = list(_json_rows(text))
     if rows and "type" in rows[0][1] and "op" not in rows[0][1]:
-        return _of_jepsen(Events((row for _, row in rows), model, by_key=by_key))
+        return _of_jepsen(Events((row for _, row in rows), model, by_key=by_key), model)
     ops = []
     for place, row in rows:
         try:
             ops.append(_used_whole(op_of(row, model.ops), model))
         except ValueError as error:
             raise BadHistory(f"{place}: {error}") from error
-    return Read(ops, ["--by-key is for histories of Jepsen: here the field key counts"] if by_key else [])
+    notes = ["--by-key is for histories of Jepsen: here the field key counts"] if by_key else []
+    return Read(ops, notes + _left_out(ops, model))
+
+
+def _left_out(ops: list[Op], model: Model) -> list[str]:
+    return [f"not checked: {words}" for words in dict.fromkeys(map(model._left_out, ops)) if words]
 
 
 def _used_whole(op: Op, model: Model) -> Op:
+    if not is_ours(model):
+        return op
     if op.op in model._without_value and op.value not in (None, op.answer) and (op.value or op.answer is NOT_TOLD):
         raise BadHistory(f"a {op.op} takes no value, so that would not be checked: put what it returned into answer")
-    return op
+    return model._from_file(op)
 
 
-def _of_jepsen(events: Events) -> Read:
-    notes = []
+def _of_jepsen(events: Events, model: Model) -> Read:
+    notes = _left_out(events.ops, model)
     if events.left_out:
         notes.append(f"not checked: the events of {_some(events.left_out)}, which are no operations of this model")
     if events.unused:

@@ -15,6 +15,7 @@ from typing import Any
 from shardkv.tools.checker.edn import read_edn
 from shardkv.tools.checker.history import FOREVER, NOT_TOLD, BadHistory, Op, frozen, known_operation, text_of
 from shardkv.tools.checker.linearizability import VersionedModel
+from shardkv.tools.checker.models import is_ours
 from shardkv.tools.checker.search import Model
 
 EVENTS = {"invoke": "", "ok": "ok", "fail": "failed", "info": "maybe"}
@@ -83,7 +84,8 @@ class Events:
             raise BadHistory(f"process {text_of(client)} has begun another operation, or on another key: {op}")
         if time < op.start:
             raise BadHistory("its :time is before that of its :invoke")
-        self.ops[place] = self._ended(replace(op, key=key or op.key), EVENTS[event["type"]], time, value)
+        ended = self._ended(replace(op, key=key or op.key), EVENTS[event["type"]], time, value)
+        self.ops[place] = self._model._from_file(ended) if is_ours(self._model) else ended
 
     def _key_and_value(self, event: Event, name: str) -> tuple[bytes | None, Any]:
         value = frozen(event.get("value"))
@@ -126,7 +128,8 @@ class Events:
             return replace(op, result="no key") if value is None else replace(op, value=self._bytes(value))
         if op.op in (*self._model._without_value, *self._model.reads) or (op.op == "txn" and value is not None):
             return replace(op, answer=value)
-        return replace(op, answer=NOT_TOLD if value in (None, op.value) else value)
+        is_echo = value == op.value and isinstance(value, bool) == isinstance(op.value, bool)  # true equals 1
+        return replace(op, answer=NOT_TOLD if value is None or is_echo else value)
 
 
 class _Names:

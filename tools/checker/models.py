@@ -12,12 +12,32 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
+from numbers import Real
 from typing import Any, NamedTuple
 
 from shardkv.tools.checker.history import FOREVER, NOT_TOLD, Op, frozen, text_of
 from shardkv.tools.checker.linearizability import VersionedModel
 from shardkv.tools.checker.search import IMPOSSIBLE, Impossible, Known, Model, Sorted
 from shardkv.tools.checker.transactions import AppendModel
+
+
+def _without_null(op: Op) -> Op:
+    """For an operation that cannot return null: there it means that the answer is not known."""
+    return replace(op, answer=NOT_TOLD) if op.answer is None else op
+
+
+def _returning_nothing(op: Op) -> Op:
+    """For an operation without an answer. False says that it was refused."""
+    if op.result == "ok" and not any(op.answer is known for known in (NOT_TOLD, None, False)):
+        raise ValueError(f"{op.op} returns nothing, so its answer cannot be checked: leave it out")
+    return op
+
+
+def _answering(op: Op, kinds: tuple[type, ...], words: str) -> Op:
+    """For an operation whose answer is one of these kinds."""
+    if op.result == "ok" and op.answer not in (NOT_TOLD, None) and not isinstance(op.answer, kinds):
+        raise ValueError(f"the answer of {op.op} is {words}, not {op.answer!r:.40}")
+    return op
 
 
 class RegisterModel(Model):
@@ -36,6 +56,10 @@ class RegisterModel(Model):
             return op.value, None
         old, new = op.value
         return (new, True) if state == old else None
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        return _returning_nothing(op) if op.op == "write" else _without_null(op) if op.op == "cas" else op
 
     def _has_answer(self, op: Op) -> bool:
         """See `Model`."""
@@ -90,6 +114,10 @@ class CounterModel(Model):
         after = state if op.op == "read" else state + (1 if op.value is None else op.value)
         return after, after
 
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        return _answering(op if op.op == "read" else _without_null(op), (Real,), "a number")
+
     def _shown(self, op: Op) -> Any:
         """See `Model`."""
         return IMPOSSIBLE if op.answer is NOT_TOLD else op.answer
@@ -135,6 +163,12 @@ class SetModel(Model):
         if op.op == "add":
             return state | bit, not there
         return state & ~bit, there
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        if op.op == "read":
+            return _answering(op, (tuple, frozenset), "a list of members")
+        return op if op.op == "contains" else _without_null(op)
 
     def _shown(self, op: Op) -> Any:
         """See `Model`."""
@@ -199,6 +233,10 @@ class QueueModel(Model):
         if op.op == "enqueue":
             return (*state, op.value), None
         return (state[1:], state[0]) if state else (state, None)
+
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        return _returning_nothing(op) if op.op == "enqueue" else op
 
     def _has_answer(self, op: Op) -> bool:
         """See `Model`."""
@@ -315,6 +353,12 @@ class LockModel(Model):
             return (Held(owner, state.token), True) if state.owner is None else None
         return (Held(None, state.token), True) if state.owner == owner else None
 
+    def _left_out(self, op: Op) -> str:
+        """See `Model`. Digits as text may be a fencing token, or only a name."""
+        if op.op == "acquire" and isinstance(op.answer, str) and op.answer.isdecimal():
+            return "fencing tokens that are text and no number"
+        return super()._left_out(op)
+
     def _has_answer(self, op: Op) -> bool:
         """See `Model`."""
         return op.result in ("ok", "refused")
@@ -350,3 +394,8 @@ MODELS: dict[str, type[Model]] = {
     "append": AppendModel,
 }
 """All models of this package, by the names that `shardkv check --model` knows."""
+
+
+def is_ours(model: Model) -> bool:
+    """Whether it is known what the operations take and return. A user's subclass may have changed that."""
+    return type(model) in MODELS.values()

@@ -181,6 +181,17 @@ class Model:
             return False
         return op.result != "ok" or op.answer is not NOT_TOLD or (op.op == "get" and isinstance(op.value, bytes))
 
+    def _from_file(self, op: Op) -> Op:
+        """An operation of a file as it is meant. Raises `ValueError` if its answer is of a kind that cannot be checked."""
+        return op
+
+    def _left_out(self, op: Op) -> str:
+        """In words, what kind of thing in an operation is not checked. Empty if there is none."""
+        is_told = op.answer not in (NOT_TOLD, None, False) or (op.op == "get" and op.value)
+        if is_told and op.result in ("maybe", "failed") and not op.happened:
+            return "the answers of operations whose result is maybe or failed"
+        return ""
+
     # What the search needs. The judges of this package make it faster by overriding these.
 
     def _start(self, key: bytes) -> Any:

@@ -115,6 +115,22 @@ class AppendModel(Model):
         """See `Model`. Only reads show an order."""
         return any(step.found is not None for step in steps_of(op))
 
+    def _from_file(self, op: Op) -> Op:
+        """See `Model`."""
+        if op.result != "ok" or not op.value:
+            return op
+        asked = steps_of(replace(op, answer=op.value))
+        if op.answer is NOT_TOLD:
+            if any(step.found for step in asked):
+                raise ValueError("what a read has in value would not be checked: put what it returned into answer")
+        elif [step for step in asked if step.found is None] != [step for step in steps_of(op) if step.found is None]:
+            raise ValueError("the answer of a transaction has other appends than its value")
+        return op
+
+    def _left_out(self, op: Op) -> str:
+        """See `Model`."""
+        return "the keys of transactions: lists of one name are the same list" if op.key else super()._left_out(op)
+
     def _judge(self, history: Iterable[Op], *, steps_max: int = STEPS_MAX) -> Verdict:
         """Check all transactions together. Raises `ValueError` if an element was appended twice."""
         transactions = _Transactions([*map(_settled, history)], self.initial)

@@ -179,12 +179,15 @@ def _read(history: Path, model: Model, by_key: bool) -> list[Op]:
 def model_of(name: str, initial: str | None, options: dict[str, Any]) -> Model:
     """The model of this name, or of this MODULE:CLASS."""
     from shardkv.tools.checker.models import MODELS
+    from shardkv.tools.checker.search import Model
 
     if ":" not in name and name not in MODELS:
         fail(f"--model {name}: it is one of {', '.join(MODELS)}, or MODULE:CLASS", USAGE)
     made = MODELS.get(name) or named_object("--model", name)
     try:
-        found: Model = made(**options) if initial is None else made(json.loads(initial), **options)
+        found: object = made(**options) if initial is None else made(json.loads(initial), **options)
     except (AttributeError, TypeError, ValueError) as error:
         fail(f"--model {name}: {error}", USAGE)
+    if not isinstance(found, Model):
+        fail(f"--model {name}: it is no subclass of shardkv.testing.Model", USAGE)
     return found

@@ -6,13 +6,13 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from shardkv.testing import Model
+from shardkv.testing import Model, QueueModel
 from shardkv.tools.checker import history_file
 from shardkv.tools.cli.main import cli
 from tests.tools.checker.test_jepsen import RIGHT, WRONG
 from tests.tools.seen import Seen
 
-REGISTER = ("--model", "register")
+REGISTER, APPEND = ("--model", "register"), ("--model", "append")
 
 
 def run(data, *options):
@@ -44,7 +44,15 @@ WRITE, PUT, GET = {"op": "write", "value": 1}, {"op": "put", "key": "k", "value"
         (lines({**GET, "result": "failed"}), (), "none has the result ok"),
         (lines(WRITE, {"op": "read"}), REGISTER, "nothing to check"),
         (lines({"op": "enqueue", "value": 1, "answer": None}), ("--model", "queue"), "nothing to check"),
-        (lines({"op": "txn", "value": [["r", "x", [1]]]}), ("--model", "append"), "nothing to check"),
+        (lines({"op": "txn", "value": [["r", "x", None]]}), APPEND, "nothing to check"),
+        (lines({"op": "txn", "value": [["r", "x", [1]]]}), APPEND, "line 1: what a read has in value would not"),
+        (lines({"op": "txn", "value": [["append", "x", 1]], "answer": [["r", "x", []]]}), APPEND, "other appends"),
+        (call("txn", "[[:append 1 1]]", "[[:r 1 nil]]"), APPEND, "event 2: the answer of a transaction"),
+        (lines({**WRITE, "answer": "OK"}), REGISTER, "write returns nothing"),
+        (lines({"op": "enqueue", "value": 5, "answer": 1}), ("--model", "queue"), "enqueue returns nothing"),
+        (lines({"op": "read", "answer": "0"}), ("--model", "counter"), "is a number, not '0'"),
+        (lines({"op": "add", "value": "x"}, {"op": "read", "answer": "x"}), ("--model", "set"), "a list of members"),
+        (lines(WRITE), ("--model", "builtins:object"), "no subclass of"),
         (lines(WRITE, {"op": "read", "value": 2}), REGISTER, "line 2: a read takes no value"),
         (lines({"op": "dequeue", "value": 2}), ("--model", "queue"), "a dequeue takes no value"),
         (lines({"op": "read", "answer": 9, "result": ...}), REGISTER, "no result, so answer would not"),
@@ -189,3 +197,46 @@ def test_empty_fields_that_a_struct_writes_are_no_reason_to_refuse():
         1,
     ]
     assert run(lines(WRITE, {"op": "read", "value": 0}, {"op": "read", "answer": 1}), *REGISTER)[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("model", "row", "right"),
+    [
+        ("register", {"op": "cas", "value": [None, 1]}, 1),
+        ("counter", {"op": "add", "value": 1}, 1),
+        ("set", {"op": "add", "value": 1}, [1]),
+    ],
+)
+def test_null_from_a_write_that_cannot_return_it_is_an_unknown_answer(model, row, right):
+    for answer, code in ((right, 0), (None, 1)):
+        assert run(lines({**row, "answer": None}, {"op": "read", "answer": answer}), "--model", model)[0] == code
+
+
+@pytest.mark.parametrize(
+    ("model", "rows", "words"),
+    [
+        ("register", [{"op": "read", "answer": None}, {"op": "read", "answer": 7, "result": "maybe"}], "the answers"),
+        ("versioned", [{**GET, "result": "no key"}, {**GET, "value": "v", "result": "failed"}], "the answers"),
+        ("lock", [{"op": "acquire", "answer": "5"}], "fencing tokens that are text"),
+        ("append", [{"op": "txn", "key": "a", "answer": [["r", "x", []]]}], "the keys of transactions"),
+    ],
+)
+def test_a_field_that_does_not_count_gets_a_warning(model, rows, words):
+    code, output = run(lines(*rows), "--model", model)
+    assert code == 0 and f"warning: not checked: {words}" in output
+
+
+def test_true_is_no_echo_of_1_in_jepsen():
+    assert run(call("add", 1) + call("add", 1, "true"), "--model", "set")[0] == 1
+
+
+class CountingQueue(QueueModel):
+    def apply(self, state, op):
+        after, answer = super().apply(state, op)
+        return after, len(after) if op.op == "enqueue" else answer
+
+
+def test_a_subclass_may_give_an_operation_an_answer():
+    for answer, code in ((1, 0), (2, 1)):
+        text = lines({"op": "enqueue", "value": 5, "answer": answer}, {"op": "dequeue", "value": "q", "answer": 5})
+        assert run(text, "--model", f"{__name__}:CountingQueue")[0] == code
