@@ -38,7 +38,8 @@ TOP_LEVEL = {*HOUSES, "tests", "docs", ".ci"} | {
 # The modules that know LMDB: the engine, and the file that it opens. The tests of their house may too: they forge damage.
 LMDB_MODULE = "store/lmdb_engine.py"
 LMDB_MODULES = {LMDB_MODULE, "store/data_file.py"}
-LMDB_TESTS = "tests/store/"
+# The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
+LMDB_TESTS = ("tests/store/", "tests/tools/simnet/test_crashes.py")
 
 # The pure modules of raftlog, each with what it may import beyond them and the standard library.
 # A new module that one of them imports belongs here too.

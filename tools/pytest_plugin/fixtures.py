@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from shardkv.tools.pytest_plugin.items import limit_of, reproduce, state_of
-from shardkv.tools.pytest_plugin.options import seeds_of
+from shardkv.tools.pytest_plugin.options import given, seeds_of
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
@@ -79,7 +79,7 @@ def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
 
         item, state = request.node, state_of(request.node)
         plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
-        made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan)
+        made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
         state.notes.append(lambda: [*made.report(), reproduce(item, shardkv_seed)])
         yield made
         made.close()

@@ -88,6 +88,8 @@ def reproduce(item: pytest.Item, seed: int) -> str:
     words = ["pytest", f"{path}::{without_seed(name, seed)}", spelled(config, "--sim-seed"), str(seed)]
     if (limit := given(config, "--sim-limit")) is not None:
         words += [spelled(config, "--sim-limit"), f"{limit:g}"]
+    if given(config, "--sim-strict"):
+        words.append(spelled(config, "--sim-strict"))
     return shlex.join([*words, *legacy_options("-p")])
 
 

@@ -51,6 +51,11 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "metavar": "SECONDS",
         "help": f"how many virtual seconds a simulated test may take (default: its marker sim_limit, or {LIMIT_S:g})",
     },
+    "--sim-strict": {
+        "action": "store_true",
+        "default": False,
+        "help": "fail, and do not only warn, if a crash in a simulated network may lose less than a real one",
+    },
     "--sim-twice": {
         "action": "store_true",
         "default": False,

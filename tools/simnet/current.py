@@ -6,6 +6,8 @@ A task belongs to a host, and so do the tasks that it starts: a context variable
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
@@ -53,6 +55,16 @@ def this_host() -> Host:
     if host is None:
         raise NotSimulated("a simulated socket was used outside of its world")
     return host
+
+
+@contextmanager
+def for_real() -> Iterator[None]:
+    """Inside of the block the stand-ins do nothing of their own."""
+    world, playing.world = playing.world, None
+    try:
+        yield
+    finally:
+        playing.world = world
 
 
 def refuse(what: str, instead: str) -> NotSimulated:

@@ -17,6 +17,12 @@ if TYPE_CHECKING:
 
 SHORTEST_S = 0.1
 """Faults are not made shorter than this when a smaller world is looked for."""
+AT_A_MOMENT = 0.8
+"""The share of crashes and kills that wait for a file call or a send. The others come at any time."""
+TWICE = 0.25
+"""The share of them that strike again while the program starts."""
+SEND_PATIENCE_S = 0.05
+"""How long they wait for that, and for a send of a host without files."""
 
 Happens = Callable[["World", str, Random], Callable[[], None]]
 """Makes the fault happen to the host, or to all; returns what ends it."""
@@ -78,6 +84,32 @@ def _slow(world: World, name: str, rng: Random) -> Callable[[], None]:
     return _change(world, f"takes up to {longest_s:.2f} s", latency_s=(0.0, longest_s))
 
 
+def _disk_fault(world: World, name: str, what: str, owner: object, **state: Any) -> Callable[[], None]:
+    vars(owner).update(state)
+    world.note(f"the disk of {name} {what}")
+
+    def end() -> None:
+        vars(owner).update(dict.fromkeys(state))
+        world.note(f"the disk of {name} works again")
+
+    return end
+
+
+def _slow_disk(world: World, name: str, rng: Random) -> Callable[[], None]:
+    return _disk_fault(world, name, "is slow", world.net.hosts[name]._moments, slow=True)
+
+
+def _disk_full(world: World, name: str, rng: Random) -> Callable[[], None]:
+    room_bytes = rng.choice((0, int(2 ** rng.uniform(0, 14))))
+    what = f"has only {room_bytes} bytes left" if room_bytes else "is full"
+    return _disk_fault(world, name, what, world.net.hosts[name]._disk, room_bytes=room_bytes)
+
+
+def _disk_error(world: World, name: str, rng: Random) -> Callable[[], None]:
+    what = rng.choice(("writes", "syncs", "writes and syncs"))
+    return _disk_fault(world, name, f"fails half of all {what}", world.net.hosts[name]._disk, errors=(what, rng))
+
+
 def _cut(cut: Cut, world: World, name: str, rng: Random) -> Callable[[], None]:
     everybody = list(world.net.hosts)
     group = everybody[1:] if len(everybody) > 3 else everybody  # the test's own host is the first
@@ -94,7 +126,10 @@ FAULTS: dict[str, Happens] = {
     "slow": _slow,
     **{name: partial(_cut, cut) for name, cut in CUTS.items()},
 }
-"""All kinds, by name. `docs/simulated-network.md` says what each of them does."""
+"""All kinds, by name. `docs/simulated-network.md` and `docs/simulated-disks.md` say what each of them does."""
+USUAL = tuple(FAULTS)
+"""Those that happen unless the test names others. Few programs are made to outlast the faults of disks."""
+FAULTS |= {"slow-disk": _slow_disk, "disk-full": _disk_full, "disk-error": _disk_error}
 
 
 def draw(
@@ -123,11 +158,40 @@ async def inject(world: World, faults: Iterable[Fault]) -> None:
 
 async def _happen(world: World, fault: Fault) -> None:
     await trio.sleep_until(fault.begin_s)
-    end = FAULTS[fault.kind](world, fault.host, world.rng("fault", fault.kind, fault.begin_s))
+    rng = world.rng("fault", fault.kind, fault.begin_s)
+    if FAULTS[fault.kind] in (_crash, _kill):
+        await _go_down(world, fault, rng)
+        return
+    end = FAULTS[fault.kind](world, fault.host, rng)
     try:
         await trio.sleep_until(fault.end_s)
     finally:
         end()
+
+
+async def _go_down(world: World, fault: Fault, rng: Random) -> None:
+    """A crash or a kill. Mostly it waits for a moment at which it does harm, in the first half of its time. Now and then a
+    host with files starts early and goes down again, for what a program does at its start must be safe, too."""
+    host, length_s = world.net.hosts[fault.host], fault.end_s - fault.begin_s
+    moments, strike = host._moments, partial(FAULTS[fault.kind], world, fault.host, rng)
+
+    async def soon(patience_s: float) -> None:
+        if host._running and patience_s > 0:
+            with trio.move_on_after(patience_s):
+                await moments.strike_at_one(strike, rng)
+                return
+        strike()
+
+    patience_s = length_s / 2 if moments.uses_files else min(length_s / 2, SEND_PATIENCE_S) * moments.has_sent
+    try:
+        await soon(patience_s if rng.random() < AT_A_MOMENT else 0.0)
+        if moments.uses_files and rng.random() < TWICE:
+            await trio.sleep_until(fault.end_s - length_s / 4)
+            host.start()
+            await soon(min(length_s / 8, SEND_PATIENCE_S))
+        await trio.sleep_until(fault.end_s)
+    finally:
+        host.start()
 
 
 # --- the smallest world that fails ---------------------------------------------------------------------------------------

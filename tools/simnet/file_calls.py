@@ -1,7 +1,8 @@
-"""Python's calls that change files, as programs on simulated hosts see them (`standins` says how they are replaced).
+"""Python's calls that open, write and sync files, as programs on simulated hosts see them (`standins` says how).
 
-They do what was asked, and tell the host's `Folder` if the file is there. Calls that are not replaced here are noticed at the
-next crash, because the folder is not what it should be.
+They do what was asked, and tell the host's `Folder` if the file is there. Before that, each is a moment for a crash, and may
+fail if the disk has a fault. What the test itself does is durable at once, and never fails. Calls that are not replaced here
+or in `name_calls` are noticed at the next crash, because the folder is not what it should be.
 """
 
 from __future__ import annotations
@@ -10,103 +11,187 @@ import errno
 import fcntl
 import io
 import os
-from collections.abc import Callable, Iterable, Iterator
+import stat
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from shardkv.tools.simnet.current import host_or_none, playing, refuse, this_host
+from shardkv.tools.simnet.current import host_or_none, this_host
+from shardkv.tools.simnet.disk import File, Node
 from shardkv.tools.simnet.files import Folder
+from shardkv.tools.simnet.places import DELETED, Place, note_read, note_written, place_of, real
 from shardkv.tools.simnet.sockets import FIRST_FD
-from shardkv.tools.simnet.standins import of_descriptor, stands_for
+from shardkv.tools.simnet.standins import answers_for, of_descriptor
+from shardkv.tools.simnet.waiting import fail
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
 
 WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
+Call = Callable[..., Any]
+Write = Callable[[Any], int]
 
-# --- which folder a call is about ------------------------------------------------------------------------------------
+_real_open: Callable[..., int] = real(os.open)
+_real_utime = real(os.utime)
 
 
-def _open_path(fd: int) -> Path:
-    return Path(f"/proc/self/fd/{fd}").readlink()
-
-
-def _place(path: Any, folder_fd: int | None = None) -> tuple[Folder, str] | None:
-    """The host's folder in which a file is, or would be, and its path there. None for files elsewhere. A program of a dead
-    host ends here: it changes nothing any more."""
-    if isinstance(path, int):
-        where = str(_open_path(path))
-    else:
-        whole = (Path.cwd() if folder_fd is None else _open_path(folder_fd)) / os.fsdecode(path)
-        where = str(whole.parent.resolve() / whole.name)
-    world = playing.world
-    if world is None or world._folder is None or where.endswith(" (deleted)"):
-        return None
-    name, _, inside = where.removeprefix(f"{world._folder}/").partition("/")
-    host = world.net.hosts.get(name)
-    if host is None or host._disk is None:
-        return None
+def about_to(host: Host, folder: Folder | None, call: str) -> bool:
+    """A call is going to change something. A program of a dead host ends here, and so does one whose host crashes now.
+    Returns whether it is a program's call on its own disk: only those meet faults."""
     this_host()
-    return host._disk, inside
+    if folder is None or folder is not host._disk:
+        return False
+    host._moments.file_call(call)
+    return True
 
 
-def _settled(host: Host, *places: tuple[Folder, str] | None) -> None:
-    """What the test itself does to the folders of its hosts is durable at once."""
-    for place in places:
-        if place is not None and host is host._world.here:
-            place[0].settle(place[1])
+def touch(host: Host, what: int | str) -> None:
+    """A file's time is the host's."""
+    now = host._wall_s()
+    _real_utime(what, (now, now))
 
 
-def _changed(host: Host, fd: int, place: tuple[Folder, str]) -> None:
-    """The file's time is the host's."""
-    os.utime(fd, (host._wall_s(), host._wall_s()))
-    _settled(host, place)
+class _Open(NamedTuple):
+    """What a descriptor means."""
+
+    place: Place
+    inode: int
+    flags: int
+
+    @classmethod
+    def of(cls, host: Host, fd: int) -> _Open:
+        """A number that is no descriptor is nowhere: the real call raises the right error then."""
+        try:
+            found, flags = os.fstat(fd), fcntl.fcntl(fd, fcntl.F_GETFL)
+        except OSError:
+            return cls(Place(None, ""), 0, 0)
+        is_data = stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode)
+        place = place_of(host, fd) if is_data and not flags & os.O_PATH else Place(None, "")
+        return cls(place if place.folder or fd > 2 else Place(None, ""), found.st_ino, flags)
+
+    def node(self) -> Node | None:
+        """What it is in the model."""
+        return None if self.place.folder is None else self.place.folder.with_inode(self.inode)
+
+    def file(self) -> File | None:
+        """The same for a file that is going to be changed."""
+        node = self.node()
+        if not isinstance(node, File) or not self.flags & (os.O_WRONLY | os.O_RDWR):
+            return None
+        if node.trusted and self.place.folder is not None and not self.place.path.endswith(DELETED):
+            self.place.folder.distrust(node, self.place.path)
+        return node
 
 
-def _wrote(host: Host, fd: int, data: Any, size: int, offset: int | None = None) -> None:
-    """`size` bytes of `data` were written to a file. Without an `offset` its position is behind them now."""
-    if (place := _place(fd)) is not None:
-        synced = bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DSYNC)
-        offset = os.lseek(fd, 0, os.SEEK_CUR) - size if offset is None else offset
-        place[0].write(place[1], offset, bytes(data)[:size], synced=synced)
-        _changed(host, fd, place)
+def _changed(host: Host, fd: int, file: File) -> None:
+    touch(host, fd)
+    if host._disk is None:
+        file.sync()
 
 
-def _resized(host: Host, fd: int) -> None:
-    """A file was opened or cut off. Perhaps it is new."""
-    if (place := _place(fd)) is not None:
-        place[0].resize(place[1], os.fstat(fd).st_size)
-        _changed(host, fd, place)
+# --- opening -------------------------------------------------------------------------------------------------------------
+
+
+def _os_open(host: Host, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+    __tracebackhide__ = True
+    if not flags & WRITING or flags & os.O_PATH:
+        if host._disk is not None:
+            this_host()
+        fd = _real_open(path, flags, mode, dir_fd=dir_fd)
+        if host._disk is not None:
+            host._handles.opened(fd, found := os.fstat(fd))
+            if stat.S_ISREG(found.st_mode):
+                note_read(host, place_of(host, fd))
+        return fd
+    folder, inside = place_of(host, path, dir_fd)
+    own = about_to(host, folder, "open")
+    if folder is not None:
+        folder.look_at(inside)
+        node = folder.at(inside)
+        if own and node is None and flags & os.O_CREAT:
+            folder.take_room(1, 0)
+        if isinstance(node, File) and flags & os.O_TRUNC:
+            folder.distrust(node, inside)
+    fd = _real_open(path, flags, mode, dir_fd=dir_fd)
+    _opened(host, fd, flags)
+    return fd
+
+
+def _opened(host: Host, fd: int, flags: int) -> None:
+    """To write. Perhaps the file is new, or is empty now."""
+    found = os.fstat(fd)
+    if not stat.S_ISREG(found.st_mode):
+        return
+    if host._disk is not None:
+        host._handles.opened(fd, found)
+    folder, path = place = place_of(host, fd)
+    note_written(host, place)
+    if folder is None:
+        return
+    if not found.st_nlink:
+        if flags & os.O_TMPFILE == os.O_TMPFILE:
+            folder.made_nameless(found.st_ino)
+    elif (node := folder.at(path)) is None:
+        folder.made(path, found)
+        touch(host, fd)
+        named(host, place)
+    elif isinstance(node, File) and flags & os.O_TRUNC:
+        node.resize(0)
+        _changed(host, fd, node)
+
+
+def named(host: Host, place: Place) -> None:
+    """A name in a host's folder is new, or gone."""
+    assert place.folder is not None
+    touch(host, f"{place.folder.path}/{place.path.rpartition('/')[0]}")
+    if host._disk is None:
+        place.folder.settle(place.path)
 
 
 class _File(io.FileIO):
     """A file that is open for writing."""
 
+    _open: _Open
+    _host: Host
+    _unreferenced = False
+
+    def _caller(self) -> Host | None:
+        """Who writes. None outside of its world, and if the system's error is due."""
+        host = host_or_none()
+        if host is None or self.closed or host._world is not self._host._world:
+            return None
+        return self._host if self._unreferenced else host
+
+    def _dealloc_warn(self, source: object) -> None:
+        """Python closes it because nobody has it any more. That may be on any host, and no exception gets out of it."""
+        self._unreferenced = True
+        super()._dealloc_warn(source)  # type: ignore[misc]
+
     def write(self, data: Any) -> int:
         """See `io.FileIO`."""
-        size = super().write(data)
-        if (host := host_or_none()) is not None:
-            _wrote(host, self.fileno(), data, size)
-        return size
+        __tracebackhide__ = True
+        if (host := self._caller()) is None:
+            return super().write(data)
+        if host is not self._host:
+            note_written(host, self._open.place)
+        own = not self._unreferenced and about_to(host, self._open.place.folder, "write")
+        return _write(host, self.fileno(), self._open, super().write, data, None, own=own)
 
     def truncate(self, size: int | None = None) -> int:
         """See `io.FileIO`."""
-        size = super().truncate(size)
-        if (host := host_or_none()) is not None:
-            _resized(host, self.fileno())
+        __tracebackhide__ = True
+        if self._caller() is None:
+            return super().truncate(size)
+        size = self.tell() if size is None else size
+        os.ftruncate(self.fileno(), size)
         return size
 
 
-# --- opening and writing ---------------------------------------------------------------------------------------------
-
-_real_open, _real_os_open, _real_pwrite, _real_chdir = io.open, os.open, os.pwrite, os.chdir
-
-
-@stands_for(io.open)
-def _open(
+def _io_open(
     host: Host,
+    real_open: Call,
     file: Any,
     mode: str = "r",
     buffering: int = -1,
@@ -118,203 +203,216 @@ def _open(
 ) -> Any:
     """With Python's own classes around our raw file."""
     __tracebackhide__ = True
-    if not set(mode) & set("wax+"):
-        opened: Any = _real_open(file, mode, buffering, encoding, errors, newline, closefd, opener)
+    is_wrong = "b" in mode and ("t" in mode or (encoding, errors, newline) != (None, None, None))
+    if is_wrong or len(set(mode)) != len(mode) or not set(mode) & set("wax+"):
+        if host._disk is not None and not isinstance(file, int):
+            note_read(host, place_of(host, file))
+        opened: Any = real_open(file, mode, buffering, encoding, errors, newline, closefd, opener)
     else:
-        if _place(file) is None and not isinstance(file, int) and opener is None:
-            host._written_elsewhere.add(os.fsdecode(file))
-        opened = raw = _File(file, mode.replace("b", "").replace("t", ""), closefd, opener)
-        _resized(host, raw.fileno())
-        if buffering != 0 or "b" not in mode:
+        if buffering == 0 and "b" not in mode:
+            raise ValueError("can't have unbuffered text I/O")
+        name = file if isinstance(file, int) else os.fspath(file)
+        opener = opener or partial(_os_open, host, mode=0o666)
+        opened = raw = _File(name, mode.replace("b", "").replace("t", ""), closefd, opener)
+        raw._open, raw._host = _Open.of(host, raw.fileno()), host
+        if buffering != 0:
             buffered = io.BufferedRandom if "+" in mode else io.BufferedWriter
             opened = buffered(raw, buffering if buffering > 1 else io.DEFAULT_BUFFER_SIZE)
         if "b" not in mode:
             opened = io.TextIOWrapper(opened, encoding, errors, newline, line_buffering=buffering == 1)
             opened.mode = mode
-    if host is not host._world.here:
-        host._open_files.add(opened)
+    if host._disk is not None:
+        host._handles.files[opened] = None
+        if closefd:
+            host._handles.forget(opened.fileno())
     return opened
 
 
-@stands_for(os.open)
-def _os_open(host: Host, path: Any, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
+def _close(host: Host, real_close: Call, fd: int) -> None:
+    """The descriptors of a dead program are closed already, and their numbers may be those of others."""
     __tracebackhide__ = True
-    if flags & WRITING:
-        _place(path, dir_fd)
-    fd = _real_os_open(path, flags, mode, dir_fd=dir_fd)
-    if flags & WRITING:
-        _resized(host, fd)
+    this_host()
+    host._handles.forget(fd)
+    real_close(fd)
+
+
+def _dup(host: Host, real_dup: Call, *args: Any, **options: Any) -> int:
+    __tracebackhide__ = True
+    this_host()
+    fd: int = real_dup(*args, **options)
+    if host._disk is not None and fd > 2:
+        host._handles.opened(fd, os.fstat(fd))
     return fd
 
 
+answers_for(os.open, lambda host, _, *args, **options: _os_open(host, *args, **options))
+answers_for(io.open, _io_open)
+answers_for(os.close, _close)
+answers_for(os.dup, _dup)
+answers_for(os.dup2, _dup)
+
+
+# --- writing -------------------------------------------------------------------------------------------------------------
+
+
+def _write(host: Host, fd: int, opened: _Open, write: Write, data: Any, offset: int | None, *, own: bool) -> int:
+    """Call `write(data)`. Without an `offset` it writes at the descriptor's position."""
+    __tracebackhide__ = True
+    if (file := opened.file()) is None:
+        return write(data)
+    data, folder = memoryview(data).tobytes(), opened.place.folder
+    assert folder is not None
+    if opened.flags & os.O_APPEND:
+        offset = file.size_bytes
+    elif offset is None:
+        offset = os.lseek(fd, 0, os.SEEK_CUR)
+    if own and data:
+        if folder.fails("writes"):
+            fail(errno.EIO)
+        inside = min(max(file.size_bytes - offset, 0), len(data))
+        data = data[: inside + folder.take_room(0 if inside else 1, len(data) - inside)]
+    if size := write(data):
+        file.write(offset, data[:size], synced=bool(opened.flags & os.O_DSYNC))
+        _changed(host, fd, file)
+        if own and opened.flags & os.O_DSYNC:
+            host._moments.synced()
+    return size
+
+
+def _write_to(host: Host, fd: int, write: Write, data: Any, offset: int | None = None, flags: int = 0) -> int:
+    __tracebackhide__ = True
+    opened = _Open.of(host, fd)
+    if not opened.place.path:  # a pipe or a terminal
+        return write(data)
+    own = about_to(host, opened.place.folder, "write")
+    note_written(host, opened.place)
+    return _write(host, fd, opened._replace(flags=opened.flags | flags), write, data, offset, own=own)
+
+
+def _joined(buffers: Iterable[Any]) -> bytes:
+    return b"".join(buffers)
+
+
+def _pwritev(host: Host, call: Call, fd: int, buffers: Any, offset: int, flags: int = 0) -> int:
+    __tracebackhide__ = True
+    synced = os.O_DSYNC if flags & (getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)) else 0
+    appends = os.O_APPEND if flags & getattr(os, "RWF_APPEND", 0) else 0
+    at = None if offset == -1 else offset
+    return _write_to(host, fd, lambda data: call(fd, [data], offset, flags), _joined(buffers), at, synced | appends)
+
+
+def _writev(host: Host, call: Call, fd: int, buffers: Any) -> int:
+    __tracebackhide__ = True
+    if fd >= FIRST_FD:
+        return int(_send(host, fd, _joined(buffers)))
+    return _write_to(host, fd, lambda data: call(fd, [data]), _joined(buffers))
+
+
 _send = of_descriptor(os.write, "send")
+answers_for(os.write, lambda host, call, fd, data: _write_to(host, fd, partial(call, fd), data))
+answers_for(os.pwrite, lambda host, call, fd, data, at: _write_to(host, fd, lambda part: call(fd, part, at), data, at))
+answers_for(os.writev, _writev)
+if hasattr(os, "pwritev"):
+    answers_for(os.pwritev, _pwritev)
 
 
-@stands_for(os.write)
-def _write(host: Host, fd: int, data: Any) -> int:
-    if fd < FIRST_FD:
-        _place(fd)
-    size: int = _send(host, fd, data)
-    if fd < FIRST_FD:
-        _wrote(host, fd, data, size)
-    return size
+def _resize(host: Host, fd: int, name: str, call: Callable[[], None], needs_bytes: int = 0) -> None:
+    __tracebackhide__ = True
+    opened = _Open.of(host, fd)
+    own, file = about_to(host, opened.place.folder, name), opened.file()
+    if own and file is not None and opened.place.folder is not None:
+        more = max(needs_bytes - file.size_bytes, 0)
+        opened.place.folder.take_room(more, more)
+    call()
+    note_written(host, opened.place)
+    if file is not None:
+        file.resize(os.fstat(fd).st_size)
+        _changed(host, fd, file)
 
 
-@stands_for(os.pwrite)
-def _write_at(host: Host, fd: int, data: Any, offset: int) -> int:
-    _place(fd)
-    size = _real_pwrite(fd, data, offset)
-    _wrote(host, fd, data, size, offset)
-    return size
+def _truncate(host: Host, call: Call, path: Any, length: int) -> None:
+    __tracebackhide__ = True
+    if length < 0:
+        call(path, length)  # which raises the right error
+    fd = path if isinstance(path, int) else os.open(path, os.O_WRONLY)
+    try:
+        os.ftruncate(fd, length)
+    finally:
+        if fd is not path:
+            os.close(fd)
 
 
-def _of_open_file(real: Callable[..., Any]) -> None:
-    def on_host(host: Host, fd: int, *args: Any) -> None:
-        real(fd, *args)
-        _resized(host, fd)
-
-    stands_for(real)(on_host)
-
-
-@stands_for(os.truncate)
-def _truncate(host: Host, path: Any, length: int) -> None:
-    fd = path if isinstance(path, int) else _os_open(host, path, os.O_WRONLY)
-    os.ftruncate(fd, length)
-    if fd is not path:
-        os.close(fd)
-
-
-_of_open_file(os.ftruncate)
-_of_open_file(os.posix_fallocate)
-
-
-def _syncing(real: Callable[..., Any]) -> None:
-    def on_host(host: Host, fd: Any) -> None:
-        place = _place(fd if isinstance(fd, int) else fd.fileno())
-        if place is None:
-            real(fd)
-        else:
-            place[0].sync(place[1])
-
-    stands_for(real)(on_host)
-
-
-_syncing(os.fsync)
-_syncing(os.fdatasync)
+answers_for(os.truncate, _truncate)
+answers_for(os.ftruncate, lambda host, call, fd, size: _resize(host, fd, "truncate", partial(call, fd, size)))
+answers_for(
+    os.posix_fallocate,
+    lambda host, call, fd, at, size: _resize(host, fd, "fallocate", partial(call, fd, at, size), at + size),
+)
 
 
 def _copying(host: Host, *args: Any, **options: Any) -> NoReturn:
     """`shutil` copies in another way then."""
-    raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+    fail(errno.ENOTSUP)
 
 
-stands_for(os.sendfile)(_copying)
+answers_for(os.sendfile, _copying)
 if hasattr(os, "copy_file_range"):  # conda's Python has none
-    stands_for(os.copy_file_range)(_copying)
+    answers_for(os.copy_file_range, _copying)
 
 
-# --- names -----------------------------------------------------------------------------------------------------------
+# --- syncing -------------------------------------------------------------------------------------------------------------
 
 
-def _naming(real: Callable[..., Any], note: Callable[[Folder, str], Any]) -> None:
-    """A call about one name."""
-
-    def on_host(host: Host, path: Any, *args: Any, dir_fd: int | None = None, **options: Any) -> None:
-        __tracebackhide__ = True
-        place = _place(path, dir_fd)
-        real(path, *args, dir_fd=dir_fd, **options)
-        if place is not None:
-            note(*place)
-            _settled(host, (place[0], place[1].rpartition("/")[0]))
-
-    stands_for(real)(on_host)
-
-
-_naming(os.mkdir, lambda folder, path: folder.make(path, is_directory=True))
-_naming(os.unlink, Folder.remove)
-_naming(os.remove, Folder.remove)
-_naming(os.rmdir, Folder.remove)
-
-
-def _pairing(real: Callable[..., Any], note: Callable[[Folder, str, str], None]) -> None:
-    """A call about an old and a new name."""
-
-    def on_host(
-        host: Host,
-        source: Any,
-        target: Any,
-        *,
-        src_dir_fd: int | None = None,
-        dst_dir_fd: int | None = None,
-        **options: Any,
-    ) -> None:
-        __tracebackhide__ = True
-        old, new = _place(source, src_dir_fd), _place(target, dst_dir_fd)
-        if (old and old[0]) is not (new and new[0]):
-            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))  # another disk
-        real(source, target, src_dir_fd=src_dir_fd, dst_dir_fd=dst_dir_fd, **options)
-        if old is not None and new is not None:
-            note(old[0], old[1], new[1])
-            _settled(host, old, new)
-
-    stands_for(real)(on_host)
+def _fsync(host: Host, call: Call, fd: Any) -> None:
+    __tracebackhide__ = True
+    opened = _Open.of(host, fd.fileno() if hasattr(fd, "fileno") else fd)
+    folder, node = opened.place.folder, opened.node()
+    own = about_to(host, folder, call.__name__)
+    if folder is None:
+        if opened.flags & WRITING:
+            note_written(host, opened.place)
+        call(fd)
+        return
+    if own:
+        host._moments.synced()
+        if folder.fails("syncs"):
+            if isinstance(node, File):
+                node.fail_to_sync()
+            fail(errno.EIO)
+    folder.sync(node)
+    if own:
+        host._moments.reach(f"after {call.__name__}", 0.5)
 
 
-_pairing(os.rename, Folder.rename)
-_pairing(os.replace, Folder.rename)
-_pairing(os.link, Folder.link)
+def _sync(host: Host, call: Call) -> None:
+    __tracebackhide__ = True
+    if about_to(host, host._disk, "sync") and host._disk is not None:
+        host._moments.synced()
+        host._disk.sync_all()
 
 
-@stands_for(os.symlink)
-def _symlink(host: Host, source: Any, target: Any, *args: Any, dir_fd: int | None = None, **options: Any) -> None:
-    if _place(target, dir_fd) is not None:
-        raise refuse("a symbolic link in a host's folder", "use os.link(), or copy the file")
-    _real_symlink(source, target, *args, dir_fd=dir_fd, **options)
+answers_for(os.fsync, _fsync)
+answers_for(os.fdatasync, _fsync)
+answers_for(os.sync, _sync)
 
 
-_real_symlink = os.symlink
+# --- the current folder --------------------------------------------------------------------------------------------------
+
+_real_chdir = real(os.chdir)
 
 
-@stands_for(os.chdir)
-def _chdir(host: Host, path: Any) -> None:
-    _real_chdir(path)
-    host._current_folder = str(Path.cwd())
+def _chdir(host: Host, call: Call, *args: Any, **options: Any) -> None:
+    __tracebackhide__ = True
+    this_host()
+    call(*args, **options)
+    host._current_folder = os.getcwd()  # noqa: PTH109
+
+
+answers_for(os.chdir, _chdir)
+answers_for(os.fchdir, _chdir)
 
 
 def enter(host: Host) -> None:
     """From now on relative paths are those of this host."""
     with suppress(OSError):
         _real_chdir(host._current_folder)
-
-
-@stands_for(os.sync)
-def _sync(host: Host) -> None:
-    if host._disk is not None:
-        host._disk.sync_all()
-
-
-stands_for(os.listdir)(lambda host, *args, real=os.listdir: sorted(real(*args)))
-
-
-class _Entries:
-    """`os.scandir` in an order that is the same everywhere."""
-
-    def __init__(self, entries: Iterable[os.DirEntry[Any]]) -> None:
-        self._entries = iter(sorted(entries, key=lambda entry: entry.name))
-
-    def __iter__(self) -> Iterator[os.DirEntry[Any]]:
-        return self._entries
-
-    def __next__(self) -> os.DirEntry[Any]:
-        return next(self._entries)
-
-    def __enter__(self) -> _Entries:
-        return self
-
-    def __exit__(self, *args: object) -> None:
-        """Nothing is open."""
-
-    close = __exit__
-
-
-stands_for(os.scandir)(lambda host, *args, real=os.scandir: _Entries(real(*args)))

@@ -1,200 +1,309 @@
 """The files of a simulated host, and what a crash leaves of them.
 
-Each host has a real folder. `file_calls` tells `Folder` what programs do there. When the host crashes, the model of a disk
-says what may be left (`shardkv.tools.powercut.disk`), and the folder is written anew. What was written in another way, as by
-a database in C, is not in the model. Then a crash cannot be simulated, and says so.
+Each host has a real folder. `file_calls` tells `Folder` what programs do there. When the host crashes, the model says what is
+left (`disk`), and the folder is changed to that. What was written in another way, as by a library in C, is not in the model.
+Then a crash cannot be simulated, and says so. The files of SQLite and LMDB are the exception: they are trusted.
 """
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from random import Random
-from typing import Any
+from weakref import WeakValueDictionary
 
-from shardkv.tools.powercut.disk import (
-    BEGIN,
-    END,
-    ROOT,
-    Action,
-    Disk,
-    Names,
-    New,
-    Resize,
-    Step,
-    Sync,
-    Tree,
-    Write,
-)
-from shardkv.tools.simnet.current import playing, refuse
-
-
-@contextmanager
-def _for_real() -> Iterator[None]:
-    """Inside of the block the stand-ins do nothing of their own."""
-    world, playing.world = playing.world, None
-    try:
-        yield
-    finally:
-        playing.world = world
-
-
-WRITE_BACK_BYTES = 16 << 20
-"""After so many bytes the system has written all to the disk, synced or not. It bounds the memory that a `Folder` takes."""
+from shardkv.tools.simnet.current import for_real, refuse
+from shardkv.tools.simnet.disk import PAGE_BYTES, Change, Directory, File, Link, Names, Node
+from shardkv.tools.simnet.waiting import fail
 
 
 class Folder:
-    """A host's folder, and what of it is durable. Paths are relative to it."""
+    """A host's folder, and what of it is durable. Paths are relative to it, and lead through no symbolic link."""
 
     def __init__(self, path: Path) -> None:
         path.mkdir()
         self.path = path
+        self.room_bytes: int | None = None
+        """How much files may still grow, while the disk is full."""
+        self.errors: tuple[str, Random] | None = None
+        """While the disk has errors: whether "writes" or "syncs" fail, or both, and what chooses half of them."""
+        self._databases: set[str] = set()
+        """The paths at which databases make and remove files."""
         self.load()
 
     def load(self) -> None:
         """All that is there now is durable."""
-        self._disk = Disk()
-        self._nodes = {"": ROOT}
-        self._made = ROOT
-        self._calls = 0
-        self._written_bytes = 0
-        for path, file in self._found().entries.items():
-            self.make(path, is_directory=file is None)
-            if file is not None:
-                self.write(path, 0, file.data)
-                self.resize(path, file.size_bytes)
+        self._names = Names()
+        self._by_inode: WeakValueDictionary[int, Node] = WeakValueDictionary()
+        self._by_inode[self.path.stat().st_ino] = self._names.root
+        self._nameless: dict[int, File] = {}
+        with for_real():
+            for path, found in _entries(self.path):
+                if isinstance(node := self.made(path, found, linked=True), File):
+                    node.pages, node.size_bytes = _pages(self.path / path), found.st_size
         self.sync_all()
 
-    def _found(self) -> Tree:
-        """What is really there."""
-        with _for_real():
-            return Tree.read(self.path)
+    # --- finding -------------------------------------------------------------------------------------------------------
+
+    def at(self, path: str) -> Node | None:
+        """What has this path."""
+        node: Node | None = self._names.root
+        for name in path.split("/") if path else ():
+            node = node.names.get(name) if isinstance(node, Directory) else None
+        return node
+
+    def with_inode(self, inode: int) -> Node | None:
+        """What a descriptor means. It may have no name any more."""
+        return self._by_inode.get(inode)
+
+    def _change(self, path: str, node: Node | None) -> Change:
+        above, _, name = path.rpartition("/")
+        if not isinstance(directory := self.at(above), Directory):  # C code has made it
+            directory = self.made(above, (self.path / above).lstat())
+            self.settle(above)
+        assert isinstance(directory, Directory)
+        return Change(directory, name, node)
 
     # --- what programs do ----------------------------------------------------------------------------------------------
 
-    def _take(self, *actions: Action) -> None:
-        self._calls += 1
-        for moment in (BEGIN, END):
-            for action in actions:
-                self._disk.take(Step(self._calls, moment, action))
+    def made(self, path: str, found: os.stat_result, *, linked: bool = False) -> Node:
+        """This is new at a path. If it is `linked`, it may be one more name of a file that is known."""
+        node = self._by_inode.get(found.st_ino) if linked else None
+        if stat.S_ISDIR(found.st_mode):
+            node = Directory(mode=stat.S_IMODE(found.st_mode))
+        elif node is None:
+            node = Link(str((self.path / path).readlink())) if stat.S_ISLNK(found.st_mode) else File()
+        self._nameless.pop(found.st_ino, None)
+        self._by_inode[found.st_ino] = node
+        self._names.change(self._change(path, node))
+        return node
 
-    def _parent(self, path: str) -> tuple[int, str]:
-        folder, _, name = path.rpartition("/")
-        return self._nodes[folder], name
+    def made_nameless(self, inode: int) -> None:
+        """A file was opened with O_TMPFILE."""
+        self._by_inode[inode] = self._nameless[inode] = File()
 
-    def make(self, path: str, *, is_directory: bool = False) -> int:
-        """A file or directory is there. If it is not known, it is new."""
-        if path not in self._nodes:
-            self._made += 1
-            parent, name = self._parent(path)
-            self._take(New(self._made, is_directory), Names(parent, ((name, self._made),)))
-            self._nodes[path] = self._made
-        return self._nodes[path]
-
-    def write(self, path: str, offset: int, data: bytes, *, synced: bool = False) -> None:
-        """Bytes were written to a file."""
-        if data:
-            self._take(Write(self.make(path), offset, data, synced))
-            self._written_bytes += len(data)
-            if self._written_bytes > WRITE_BACK_BYTES:
-                self._write_back()
-
-    def _write_back(self) -> None:
-        """The system writes everything to the disk by itself. What has no name any more is forgotten."""
-        self.sync_all()
-        self._written_bytes = 0
-        known = set(self._nodes.values())
-        self._disk.files = {node: file for node, file in self._disk.files.items() if node in known}
-
-    def resize(self, path: str, size_bytes: int) -> None:
-        """A file has this length now."""
-        self._take(Resize(self.make(path), size_bytes))
+    def before_removal(self, path: str) -> None:
+        """This name is about to go. A crash may bring it back, so what only the real file knows is kept."""
+        if isinstance(node := self.at(path), File):
+            with suppress(OSError):
+                found = os.lstat(f"{self.path}/{path}")
+                node.mode, node.time_s = stat.S_IMODE(found.st_mode), found.st_mtime
+                if found.st_nlink == 1:
+                    self.distrust(node, path)
 
     def remove(self, path: str) -> None:
         """A name is gone."""
-        parent, name = self._parent(path)
-        self._take(Names(parent, ((name, None),)))
-        self._nodes.pop(path, None)
-
-    def link(self, old: str, new: str) -> None:
-        """A file has one more name."""
-        parent, name = self._parent(new)
-        self._nodes[new] = self.make(old)
-        self._take(Names(parent, ((name, self._nodes[new]),)))
+        self._names.change(self._change(path, None))
 
     def rename(self, old: str, new: str) -> None:
-        """A file or directory has another name."""
-        (source, before), (target, after) = self._parent(old), self._parent(new)
-        node = self.make(old)
-        if source == target:
-            self._take(Names(source, ((before, None), (after, node))))
-        else:
-            self._take(Names(target, ((after, node),), source), Names(source, ((before, None),), target))
-        moved = {path: node for path, node in self._nodes.items() if path == old or path.startswith(f"{old}/")}
-        self._nodes = {path: node for path, node in self._nodes.items() if path not in moved and path != new}
-        self._nodes |= {new + path.removeprefix(old): node for path, node in moved.items()}
+        """A file or directory has another name. Nothing happens between two names of one file."""
+        if (node := self.at(old)) is None or node is not self.at(new):
+            self._names.change(self._change(old, None), self._change(new, node))
 
-    def sync(self, path: str) -> None:
+    def sync(self, node: Node | None) -> None:
         """A file's bytes, or a directory's names, are durable."""
-        if path in self._nodes:
-            self._take(Sync(self._nodes[path]))
+        if isinstance(node, File):
+            node.sync()
+        elif isinstance(node, Directory):
+            self._names.sync(node)
 
     def sync_all(self) -> None:
         """All is durable."""
-        for path in self._nodes:
-            self.sync(path)
+        self._names.sync_all()
+        for _, node in self._names.walk():
+            self.sync(node)
 
     def settle(self, path: str) -> None:
-        """A file or directory is durable, and the way to it."""
+        """A name is durable, and the way to it. The names beside them stay as they are."""
         while path:
-            self.sync(path)
-            path = path.rpartition("/")[0]
-        self.sync("")
+            path, _, name = path.rpartition("/")
+            if isinstance(directory := self.at(path), Directory):
+                self._names.sync(directory, name)
+
+    # --- faults ----------------------------------------------------------------------------------------------------------
+
+    def fails(self, what: str) -> bool:
+        """Whether this write or sync ends with EIO."""
+        return self.errors is not None and what in self.errors[0] and self.errors[1].random() < 0.5
+
+    def take_room(self, least_bytes: int, most_bytes: int) -> int:
+        """How much a file may grow. Raises `OSError` if that is less than the least."""
+        if self.room_bytes is None:
+            return most_bytes
+        if self.room_bytes < least_bytes:
+            fail(errno.ENOSPC)
+        taken = min(most_bytes, self.room_bytes)
+        self.room_bytes -= taken
+        return taken
+
+    # --- databases -------------------------------------------------------------------------------------------------------
+
+    def trust(self, paths: list[str]) -> None:
+        """A database keeps its files at these paths."""
+        self._databases.update(paths)
+        for path in paths:
+            self.look_at(path)
+            if isinstance(node := self.at(path), File):
+                node.trusted, node.pages = True, {}
+                node.sync()
+                self.settle(path)
+
+    def distrust(self, file: File, path: str) -> None:
+        """A program is about to change the file of a database itself. What is in it now is durable."""
+        if file.trusted:
+            with for_real():
+                file.trusted, file.pages = False, _pages(self.path / path)
+                file.size_bytes = (self.path / path).stat().st_size
+
+    def look_at(self, where: str) -> None:
+        """Learn which files databases have made or removed at or below a path."""
+        for path in sorted(path for path in self._databases if not where or f"{path}/".startswith(f"{where}/")):
+            node, real = self.at(path), self.path / path
+            if node is None and real.is_file():
+                if isinstance(new := self.made(path, real.stat()), File):
+                    new.trusted = True
+                self.settle(path)
+            elif isinstance(node, File) and not real.exists():
+                self.remove(path)
+                self.settle(path)
 
     # --- a crash ---------------------------------------------------------------------------------------------------------
 
     def crash(self, host: str, rng: Random) -> list[str]:
         """Of what was not synced, all, nothing or a part is left. Returns what has changed, for people."""
         __tracebackhide__ = True
-        newest = self._disk.left({})
-        if unknown := list(_differences(newest, self._found())):
+        with for_real():
+            self.look_at("")
+            before = dict(self._names.walk())
+            unknown = next(self._unknown(before), None)
+        if unknown is not None:
             raise refuse(
-                f"a crash of {host}, whose files were changed past Python's own calls ({unknown[0]}),",
-                "databases like sqlite3 and lmdb do not say what they have synced; "
-                "use host.kill(), and random faults without 'crash'",
+                f"a crash of {host}, whose files were changed past Python's own calls ({unknown}),",
+                "nobody knows what mmap or a library in C has synced; use host.kill(), and random faults without 'crash'",
             )
-        atoms = self._disk.atoms()
-        how = rng.choice(("all", "nothing", "a part"))
-        if how == "all" or not atoms:
-            self.sync_all()
-            return []
-        left = self._disk.left({atom: 0 if how == "nothing" else rng.randint(0, most) for atom, most in atoms.items()})
-        with _for_real():
-            shutil.rmtree(self.path)
-            left.write(self.path)
-        self.load()
-        return list(_differences(newest, left))
+        self._nameless.clear()
+        self._names.crash(rng)
+        after = dict(self._names.walk())
+        sizes = {node: node.size_bytes for node in (*after.values(), *before.values()) if isinstance(node, File)}
+        changed = {file: pages for file in sizes if (pages := file.crash(rng)) is not None}
+        with for_real():
+            self._put_back(before, after, changed)
+        return list(_losses(before, after, {file: sizes[file] for file in changed}))
+
+    def _unknown(self, known: dict[str, Node]) -> Iterator[str]:
+        """How the real folder differs from the model."""
+        real = dict(_entries(self.path))
+        yield from (f"{path} is there" for path in real if path not in known)
+        for path, node in known.items():
+            if path not in real:
+                yield f"{path} is gone"
+            elif isinstance(node, File) and not node.trusted:
+                pages = {number: kept for number, page in node.pages.items() if (kept := page.rstrip(b"\0"))}
+                if real[path].st_size != node.size_bytes or _pages(self.path / path) != pages:
+                    yield f"{path} has other contents"
+
+    def _put_back(self, before: dict[str, Node], after: dict[str, Node], changed: dict[File, list[int]]) -> None:
+        """Change the real folder from one to the other. Files that stay keep their inodes, and so their modes and links."""
+        places: dict[Node, Path] = {node: self.path / path for path, node in before.items() if isinstance(node, File)}
+        for file, pages in changed.items():
+            if file in places:
+                _write(places[file], file, pages)
+        new = {
+            path: node for path, node in after.items() if before.get(path) is not node or _moved(path, before, after)
+        }
+        aside = {node: self.path.parent / f".aside {at}" for at, node in enumerate(new.values()) if node in places}
+        for node, place in aside.items():
+            os.link(places[node], place)
+        for path, node in reversed(before.items()):
+            if path in new or path not in after:
+                (self.path / path).rmdir() if isinstance(node, Directory) else (self.path / path).unlink()
+        sources = dict(aside)
+        for path, node in new.items():
+            _make(self.path / path, node, sources.get(node))
+            sources.setdefault(node, self.path / path)
+            self._by_inode[(self.path / path).lstat().st_ino] = node
+        for place in aside.values():
+            place.unlink()
 
 
-def _differences(before: Tree, after: Tree) -> Iterator[str]:
-    """What is not as it was, for people."""
-    for path in sorted({**before.entries, **after.entries}):
-        was, now = before.entries.get(path), after.entries.get(path)
-        if path not in after.entries:
+def _moved(path: str, before: dict[str, Node], after: dict[str, Node]) -> bool:
+    """Whether a directory on the way to it is another one now."""
+    return any(before.get(str(above)) is not after.get(str(above)) for above in Path(path).parents)
+
+
+def _losses(before: dict[str, Node], after: dict[str, Node], sizes: dict[File, int]) -> Iterator[str]:
+    """What is not as it was, for people. `sizes` has the files whose bytes have changed, with the lengths that they had."""
+    for path in sorted({*before, *after}):
+        was, now = before.get(path), after.get(path)
+        if now is None:
             yield f"{path} is gone"
-        elif path not in before.entries:
+        elif was is None:
             yield f"{path} is there"
-        elif was != now and was and now:
-            sizes = f"{now.size_bytes} of {was.size_bytes} bytes"
-            yield f"{path} has {sizes}" if now.size_bytes != was.size_bytes else f"{path} has other contents"
+        elif was is not now:
+            yield f"{path} is an older one"
+        elif isinstance(now, File) and now in sizes:
+            same = now.size_bytes == sizes[now]
+            yield f"{path} has other contents" if same else f"{path} has {now.size_bytes} of {sizes[now]} bytes"
 
 
-def close_files(files: Iterable[Any], *, flush: bool) -> None:
-    """Their programs have ended. Without `flush`, what was not handed to the system is lost."""
-    with _for_real():
-        for file in list(files):
-            with suppress(OSError, ValueError):
-                inner = getattr(file, "buffer", file)
-                (file if flush else getattr(inner, "raw", inner)).close()
+# --- the real folder -----------------------------------------------------------------------------------------------------
+
+
+def _entries(folder: Path, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
+    """The files, directories and symbolic links below a folder."""
+    for path in sorted(folder.iterdir()):
+        found = path.lstat()
+        if stat.S_IFMT(found.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
+            yield prefix + path.name, found
+        if stat.S_ISDIR(found.st_mode):
+            yield from _entries(path, f"{prefix}{path.name}/")
+
+
+def _pages(path: Path) -> dict[int, bytes]:
+    """A file's pages, without the zeros at their ends. Holes are not read."""
+    pages = {}
+    with path.open("rb", buffering=0) as file:
+        fd, end, size = file.fileno(), 0, path.stat().st_size
+        while end < size:
+            try:
+                begin = os.lseek(fd, end, os.SEEK_DATA)
+            except OSError as error:
+                if error.errno != errno.ENXIO:  # only a hole is left
+                    raise
+                break
+            end = os.lseek(fd, begin, os.SEEK_HOLE)
+            for number in range(begin // PAGE_BYTES, -(-end // PAGE_BYTES)):
+                if page := os.pread(fd, PAGE_BYTES, number * PAGE_BYTES).rstrip(b"\0"):
+                    pages[number] = page
+    return pages
+
+
+def _write(path: Path, file: File, pages: list[int]) -> None:
+    """Give the real file these pages, and the length. Its mode and time stay."""
+    found = path.stat()
+    path.chmod(0o600)
+    with path.open("r+b", buffering=0) as real:
+        for number in pages:
+            os.pwrite(real.fileno(), file.pages[number].ljust(PAGE_BYTES, b"\0"), number * PAGE_BYTES)
+        real.truncate(file.size_bytes)
+    path.chmod(stat.S_IMODE(found.st_mode))
+    os.utime(path, ns=(found.st_atime_ns, found.st_mtime_ns))
+
+
+def _make(path: Path, node: Node, source: Path | None) -> None:
+    """A name is back. `source` is another name of the file, if it has one."""
+    if isinstance(node, Link):
+        path.symlink_to(node.target)
+    elif isinstance(node, Directory):
+        path.mkdir(node.mode | 0o700)
+    elif source is not None:
+        os.link(source, path)
+    else:
+        path.touch()
+        _write(path, node, [number for number, page in node.pages.items() if page])
+        path.chmod(node.mode)
+        os.utime(path, (node.time_s, node.time_s))

@@ -6,19 +6,21 @@ import contextvars
 import errno
 import socket
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
-from weakref import WeakSet
 
 import trio
 from outcome import Outcome, acapture
 
 from shardkv.tools.simnet import tasks
-from shardkv.tools.simnet.current import HOST
-from shardkv.tools.simnet.files import Folder, close_files
+from shardkv.tools.simnet.current import HOST, NotSimulated, playing
+from shardkv.tools.simnet.doubts import Doubts
+from shardkv.tools.simnet.files import Folder
+from shardkv.tools.simnet.handles import Handles
+from shardkv.tools.simnet.moments import Moments
 from shardkv.tools.simnet.tcp import End, Listener, Options
 from shardkv.tools.simnet.udp import UdpPort
 from shardkv.tools.simnet.waiting import ANYWHERE, fail
@@ -103,10 +105,10 @@ class Host:
         self._disk: Folder | None = None
         """Its files. Only the test's own host has none: it uses the real ones."""
         self._current_folder = ""
-        self._open_files: WeakSet[Any] = WeakSet()
-        self._written_elsewhere: set[str] = set()
-        """Files that its programs have written outside of its folder."""
-        self._programs: list[Callable[[], Awaitable[Any]]] = []
+        self._handles = Handles()
+        self._moments = Moments(self)
+        self._doubts = Doubts()
+        self._programs: list[partial[Awaitable[Any]]] = []
         self._claims: dict[tuple[str, int], list[Claim]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT
@@ -155,7 +157,12 @@ class Host:
         """Run a program now and after each start of the host. An exception in it ends the world."""
         self._programs.append(partial(program, *args))
         if self._nursery is not None:
+            self._watch(self._programs[-1])
             self._in_context(self._nursery.start_soon, partial(program, *args))
+
+    def _watch(self, program: partial[Any]) -> None:
+        if self._disk is not None:
+            self._doubts.modules.watch(program)
 
     async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run a program once, to its end; return what it returns and raise what it raises. Raises `HostCrashed` if the host
@@ -168,6 +175,8 @@ class Host:
             try:
                 with scope:
                     result = await acapture(program, *args)
+                if self._moments.busy_until_s > self._world.now():  # its last sync takes time, too
+                    await trio.lowlevel.cancel_shielded_checkpoint()
             finally:
                 over.set()
 
@@ -175,6 +184,7 @@ class Host:
         life = self._nursery
         if life is None:
             raise HostCrashed(f"{self.name} is down")
+        self._watch(partial(program, *args))
         self._in_context(life.start_soon, to_its_end)
         try:
             await over.wait()
@@ -202,7 +212,9 @@ class Host:
             tasks.hold(self._root)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            self._doubts.modules.restart()
             for program in self._programs:
+                self._watch(program)
                 nursery.start_soon(program)
             self._ready.set()
             await trio.sleep_forever()
@@ -216,38 +228,54 @@ class Host:
     def kill(self) -> None:
         """Kill its processes, as `kill -9` does: they end at once. The system closes their connections and refuses new ones,
         so the other sides soon know."""
+        __tracebackhide__ = True
         if self._running:
-            self._becomes("killed", "is killed")
+            self._becomes("killed", f"is killed{self._moments.where}")
             claims = self._end()
             for end in list(self._ends):
                 end.close()
             for claim in claims:
                 if claim.user is not None:
                     claim.user.close()
+            self._warn(self._doubts.at_kill(self.name))
 
     def crash(self) -> None:
         """Cut its power: its processes end at once. Other hosts hear nothing. Only when it is up again, it answers packets
         for the old connections with a reset. What was not synced to its disk is there, or not, or in part."""
         __tracebackhide__ = True
         if self.up:
-            self._becomes("off", "crashes")
+            self._becomes("off", f"crashes{self._moments.where}")
             claims = self._end()
             for end in self._ends:
-                end.vanish()
+                end.vanish(sent_arrives=bool(self._moments.where))
             for claim in claims:
                 if isinstance(claim.user, UdpPort):
                     claim.user.close()
             self._ends.clear()
             self._busy_ports.clear()
             self.up = False
-            if files := sorted(file for file in self._written_elsewhere if not file.startswith("/dev/")):
-                self._written_elsewhere.clear()
-                text = f"{self.name} has written to {files[0]}, outside of its folder: a crash loses nothing there"
-                warnings.warn(text, stacklevel=2)
-            if self._disk is not None:
-                changed = self._disk.crash(self.name, self._world.rng("disk", self.name, self._world.now()))
-                if changed:
-                    self._world.note(f"{self.name} had not synced everything: {', '.join(changed)}")
+            self._lose_files()
+            self._warn(self._doubts.at_crash(self.name))
+
+    def _lose_files(self) -> None:
+        __tracebackhide__ = True
+        assert self._disk is not None
+        if lost := self._disk.crash(self.name, self._world.rng("disk", self.name, self._life, self._world.now())):
+            call, line = self._moments.last_call
+            if line is not None and " at " not in self._moments.where:
+                self._world.note(f"the last file call of {self.name} was {call}, at {line}")
+            self._world.note(f"{self.name} had not synced everything: {', '.join(lost)}")
+
+    def _warn(self, doubts: Iterable[str]) -> None:
+        """The test may pass although the real program would fail."""
+        __tracebackhide__ = True
+        for text in doubts:
+            if self._world.strict:
+                error = NotSimulated(text)
+                if playing.world is self._world:  # the test may catch it
+                    self._world._fail(error)
+                raise error
+            warnings.warn(text, stacklevel=3)
 
     def _end(self) -> list[Claim]:
         """End its programs. Returns the ports that they had."""
@@ -256,7 +284,8 @@ class Host:
         claims = [claim for claims in self._claims.values() for claim in claims]
         self._claims.clear()
         self._end_tasks(self._world._spawn)
-        close_files(self._open_files, flush=False)
+        self._moments.end()
+        self._handles.drop()
         self._current_folder = str(self.folder)
         self._world._clock.at_host = None
         return claims
@@ -265,8 +294,9 @@ class Host:
         """End its tasks. `start` starts the task that does it."""
         root, self._root, self._nursery = self._root, None, None
         if root is not None:
-            tasks.seize(root)
-            start(tasks.end, root)
+            remains: list[BaseException] = []
+            tasks.seize(root, remains)
+            self._in_context(start, tasks.end, root, remains, self._moments.uses_files)
 
     def restart(self) -> None:
         """Kill its processes and start its programs again."""
@@ -295,6 +325,8 @@ class Host:
     def _monotonic_s(self) -> float:
         """What `time.monotonic` says there."""
         now = self._world._clock.now
+        if self._moments.busy_until_s > now and HOST.get() is self:  # the program has just synced
+            now = self._moments.busy_until_s
         return (now if self._speed is None else self._speed.own(now)) + self._asleep_s
 
     def _wall_s(self) -> float:

@@ -145,6 +145,8 @@ class Network:
         conditions = self._between(source, target)
         shortest, longest = conditions.latency_s
         taken = shortest + (longest - shortest) * self._rng.random()
+        if source._moments.busy_until_s > self._clock.now:  # it is sent when the program's sync has ended
+            taken += source._moments.busy_until_s - self._clock.now
         if conditions.bytes_per_s != float("inf"):
             key, now = (source.name, target.name), self._clock.now
             free = max(now, self._busy_until.get(key, 0.0)) + size / conditions.bytes_per_s

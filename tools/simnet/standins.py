@@ -222,6 +222,10 @@ async def _run_sync(
     thread = object()
     await limiter.acquire_on_behalf_of(thread)
     try:
+        if waits_s := host._moments.thread_waits_s(sync_fn):
+            with trio.CancelScope(shield=True):
+                await trio.sleep(waits_s)
+        host._moments.thread_begins(sync_fn)
         context = contextvars.copy_context()
         context.run(sniffio.current_async_library_cvar.set, None)
         library, sniffio.thread_local.name = sniffio.thread_local.name, None

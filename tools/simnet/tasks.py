@@ -6,8 +6,11 @@ place of the task's coroutine. Trio goes on to call it, and it decides whether t
 
 from __future__ import annotations
 
+import gc
 import inspect
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import trio
@@ -32,6 +35,14 @@ def tree(root: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
             yield from tree(task)
 
 
+def runs_below(root: trio.lowlevel.Task | None) -> bool:
+    """Whether the running task is below this one."""
+    task = trio.lowlevel.current_task()
+    while task is not root and task.parent_nursery is not None:
+        task = task.parent_nursery.parent_task
+    return task is root
+
+
 def _sleep_message() -> Any:
     """What a coroutine says to Trio to sleep until somebody reschedules its task, whatever is cancelled meanwhile."""
     waits = trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
@@ -46,6 +57,17 @@ def _replace(task: trio.lowlevel.Task, coro: Any) -> None:
     task.coro = coro
     if due:
         task._next_send_fn = coro.send
+
+
+def skip_turn(task: trio.lowlevel.Task, keep: Callable[[Any], None]) -> None:
+    """The turn that is about to begin does nothing. `keep` gets what the task was to be told, and has to reschedule it."""
+
+    def turn(told: Any) -> Any:
+        keep(told)
+        return _sleep_message()
+
+    if not isinstance(task.coro, _Ending):
+        task._next_send_fn = turn
 
 
 class _Held:
@@ -74,13 +96,14 @@ class _Ending:
     """A task that ends as soon as Trio gives it a turn: whatever it waits for raises `HostDown`. Only for tasks below it
     it has to wait, because Trio's nurseries do."""
 
-    def __init__(self, task: trio.lowlevel.Task, *, is_root: bool) -> None:
+    def __init__(self, task: trio.lowlevel.Task, remains: list[BaseException], *, is_root: bool) -> None:
         held = task.coro if isinstance(task.coro, _Held) else None
         self.task = task
         self.asleep = held is not None and held.asleep
         """It was stopped, and sleeps until somebody reschedules it."""
         self._coro = held.coro if held else task.coro
         self._is_root = is_root
+        self._remains = remains
         _replace(task, self)
 
     def send(self, told: Any) -> Any:
@@ -95,7 +118,8 @@ class _Ending:
             for _ in range(MOST_AWAITS):
                 try:
                     message = self._coro.send(told)
-                except BaseException:  # noqa: BLE001  # tidy: however it ended, it is dead
+                except BaseException as error:  # noqa: BLE001  # tidy: however it ended, it is dead
+                    self._remains.append(error)
                     break
                 if any(nursery.child_tasks for nursery in self.task.child_nurseries):
                     return message
@@ -125,21 +149,32 @@ def release(root: trio.lowlevel.Task) -> None:
             task.coro.release()
 
 
-def seize(root: trio.lowlevel.Task) -> None:
-    """A task and all below it do nothing more for the program: their next turn is their end. `end` gives it to them."""
+def seize(root: trio.lowlevel.Task, remains: list[BaseException]) -> None:
+    """A task and all below it do nothing more for the program: their next turn is their end. `end` gives it to them.
+
+    `remains` gets the exceptions that they end with, which hold the program's objects.
+    """
     for task in list(tree(root)):
         if not isinstance(task.coro, _Ending):
-            _Ending(task, is_root=task is root)
+            _Ending(task, remains, is_root=task is root)
+        if task is trio.lowlevel.current_task():
+            playing.dying = True  # for the rest of its turn
 
 
-async def end(root: trio.lowlevel.Task) -> None:
-    """End a seized task and all below it. In virtual time this takes no time."""
+async def end(root: trio.lowlevel.Task, remains: list[BaseException], collect: bool) -> None:
+    """End a seized task and all below it. In virtual time this takes no time. With `collect`, the objects that they leave
+    in cycles go at once, too."""
     parent = root.parent_nursery
     assert parent is not None
     for _ in range(MOST_ROUNDS):
         if root not in parent.child_tasks:
+            playing.dying = True  # so that no `__del__` changes anything
+            remains.clear()
+            if collect:
+                gc.collect()
+            playing.dying = False
             return
-        seize(root)  # what was started in a `finally` too
+        seize(root, remains)  # what was started in a `finally` too
         for task in list(tree(root)):
             if isinstance(task.coro, _Ending) and task.coro.asleep:
                 task.coro.asleep = False
@@ -148,6 +183,17 @@ async def end(root: trio.lowlevel.Task) -> None:
                 task._attempt_abort(_raise_host_down)
         await trio.lowlevel.cancel_shielded_checkpoint()
     raise Unending(f"the tasks below {root.name} do not end")
+
+
+@contextmanager
+def dead_are_quiet() -> Iterator[None]:
+    """Inside of the block, Python does not print what the `__del__` of a dead program raises."""
+    hook = sys.unraisablehook
+    sys.unraisablehook = lambda unraisable: None if playing.dying else hook(unraisable)
+    try:
+        yield
+    finally:
+        sys.unraisablehook, playing.dying = hook, False
 
 
 def _raise_host_down() -> NoReturn:

@@ -230,6 +230,7 @@ class End(Waitable):
         if taken:
             self.unread += len(taken)
             self._send_data(taken)
+            self.host._moments.sent()
         return len(taken)
 
     def _send_data(self, data: bytes) -> None:
@@ -310,11 +311,12 @@ class End(Waitable):
                 self._transmit(RESET)
         self._forget_if_over()
 
-    def vanish(self) -> None:
-        """The host lost power: the other side hears nothing."""
+    def vanish(self, *, sent_arrives: bool = False) -> None:
+        """The host lost power: the other side hears nothing more. With `sent_arrives`, the packets have left it already."""
         self.gone = self.dead = self.closed = True
-        self._in_flight.clear()
-        self._epoch += 1
+        if not sent_arrives:
+            self._in_flight.clear()
+            self._epoch += 1
 
     def fail(self, code: int) -> None:
         """The connection is over, by no wish of the program. What has arrived can still be read."""

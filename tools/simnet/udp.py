@@ -74,6 +74,7 @@ class UdpPort(Waitable):
             if not net._loses(self.host, host) and net.reaches(self.host, host):
                 delay_s = LOOPBACK_S if host is self.host else net._delay(self.host, host, len(data))
                 net._clock.later(delay_s, partial(self._arrive, host, target, source, data))
+        self.host._moments.sent()
         return len(data)
 
     def _twice(self, host: Host) -> bool:

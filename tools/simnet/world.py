@@ -20,12 +20,12 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.tools.simnet import hangs, standins
+from shardkv.tools.simnet import databases, hangs, standins, tasks
+from shardkv.tools.simnet import name_calls as name_calls
 from shardkv.tools.simnet import polling as polling
 from shardkv.tools.simnet.current import HOST, playing
-from shardkv.tools.simnet.faults import FAULTS, Fault, Plan, draw, inject
+from shardkv.tools.simnet.faults import FAULTS, USUAL, Fault, Plan, draw, inject
 from shardkv.tools.simnet.file_calls import enter
-from shardkv.tools.simnet.files import close_files
 from shardkv.tools.simnet.host import Host
 from shardkv.tools.simnet.names import Names
 from shardkv.tools.simnet.network import LinkConditions, Network
@@ -72,9 +72,14 @@ class _Clock(VirtualClock):
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """See `trio.abc.Instrument`."""
         host = task.context.get(HOST)
-        if host is not None and host is not self.at_host:
-            self.at_host = host
-            enter(host)
+        playing.dying = False
+        if host is not None:
+            if host is not self.at_host:
+                self.at_host = host
+                enter(host)
+                databases.watch(host)
+            if host._moments.busy_until_s > self.now:
+                host._moments.put_off(task)
 
 
 class _Events(Trace):
@@ -99,6 +104,8 @@ class World:
     The function that `run` is given is on a host of its own, `here`, which is called "test".
 
     A `plan` has the random faults, instead of those that the seed would draw: pytest's marker `sim_world` makes one.
+
+    A `strict` world fails where another one warns that a crash may lose less than a real one.
     """
 
     def __init__(
@@ -108,7 +115,9 @@ class World:
         conditions: LinkConditions | None = None,
         limit_s: float = LIMIT_S,
         plan: Plan | None = None,
+        strict: bool = False,
     ) -> None:
+        self.strict = strict
         self.seed = seed
         self.limit_s = limit_s
         self.faults: list[Fault] = []
@@ -195,7 +204,7 @@ class World:
         seconds: float,
         *,
         hosts: Iterable[Host | str] = (),
-        kinds: Sequence[str] = tuple(FAULTS),
+        kinds: Sequence[str] = USUAL,
         every_s: float = 5.0,
         lasts_s: float = 5.0,
     ) -> None:
@@ -242,7 +251,13 @@ class World:
         for host in self.net.hosts.values():
             if host._disk is not None:
                 host._disk.load()  # what the test has put there
-        with dates_in_place(), self._everything_seeded(), standins.in_place():
+        with (
+            dates_in_place(),
+            self._everything_seeded(),
+            standins.in_place(),
+            databases.in_place(),
+            tasks.dead_are_quiet(),
+        ):
             try:
                 run_virtual(partial(self._play, partial(main, *args, **kwargs), found), self._clock)
             except BaseExceptionGroup as group:
@@ -251,10 +266,13 @@ class World:
                 playing.world = None
                 self._ended_s = self._clock.now
                 enter(self.here)
-                close_files([file for host in self.net.hosts.values() for file in host._open_files], flush=True)
+                for host in self.net.hosts.values():
+                    host._handles.close()
         if self._errors or error:
             raise self._errors[0] if self._errors else error  # type: ignore[misc]
         self.net._check_links()
+        for host in self.net.hosts.values():
+            host._warn(host._doubts.at_end(host.name))
         return found[0]
 
     def _spawn(self, act: Callable[..., Awaitable[Any]], *args: Any) -> None:
@@ -317,6 +335,7 @@ class World:
         at = f"ended after {self._ended_s:.3f} virtual s, {self._trace.count} events, trace {self._trace.hexdigest()}"
         lines = [f"seed {self.seed}: {at}"]
         lines += [f"{at_s:11.4f} s  {text}" for at_s, text in self._story]
+        lines += [line for host in self.net.hosts.values() for line in host._doubts.report(host.name)]
         if self._trace.latest:
             lines += ["the last packets:", *picture(self._trace.latest, self.net.hosts)]
         return lines

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import logging
+import mmap
 import os
 import shutil
-import sqlite3
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.tools.simnet import Host, NotSimulated, World
+from shardkv.tools.simnet.disk import File
 
 
 def write_at(path: str, data: bytes, at: int) -> None:
@@ -205,8 +207,7 @@ def test_a_program_that_writes_for_ever_takes_little_memory() -> None:
                 Path("new").rename("old")
 
         await host.run(trio.to_thread.run_sync, program)
-        assert host._disk is not None
-        assert len(host._disk._disk.files) < 20
+        assert sum(isinstance(each, File) for each in gc.get_objects()) < 20
         host.crash()
 
     world = World()
@@ -283,10 +284,11 @@ def test_a_crash_warns_of_files_elsewhere(tmp_path: Path) -> None:
     assert (tmp_path / "data").read_text() == "1"
 
 
-def test_a_database_in_c_is_reported_when_the_power_fails() -> None:
+def test_what_c_code_writes_is_reported_when_the_power_fails() -> None:
     def database() -> None:
-        with closing(sqlite3.connect("bank.db")) as connection, connection:
-            connection.execute("CREATE TABLE payments (amount)")
+        synced("bank.db", b"1")
+        with Path("bank.db").open("r+b") as file, mmap.mmap(file.fileno(), 1) as mapped:
+            mapped[:] = b"2"
 
     async def main() -> None:
         host = world.host("a")
@@ -298,7 +300,7 @@ def test_a_database_in_c_is_reported_when_the_power_fails() -> None:
         await trio.sleep(1)
 
     world = World()
-    with pytest.raises(NotSimulated, match=r"a crash of a, .* \(bank.db is there\), .* use host.kill\(\)"):
+    with pytest.raises(NotSimulated, match=r"a crash of a, .* \(bank.db has other contents\), .* use host.kill\(\)"):
         world.run(main)
 
 

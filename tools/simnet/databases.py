@@ -1,0 +1,210 @@
+"""SQLite and LMDB on simulated hosts. They write and sync in C, so their files are trusted: what they have committed stays.
+
+What is left to do here: to know their files, to close them when their program ends, to say if their syncing is switched off,
+and to let a crash fall between two of their transactions.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import importlib
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from shardkv.tools.simnet.current import host_or_none, playing, this_host
+from shardkv.tools.simnet.places import note_written, place_of
+from shardkv.tools.simnet.standins import answers_for
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.host import Host
+
+CALLS = frozenset({"execute", "executemany", "executescript", "commit", "__exit__"})
+"""The methods before which a crash may come."""
+
+
+def _optional(name: str) -> Any:
+    """A module that only some programs use, and that we do not need ourselves."""
+    try:
+        return importlib.import_module(name)
+    except ImportError:
+        return None
+
+
+sqlite3, lmdb = _optional("sqlite3"), _optional("lmdb")
+_classes: dict[str, tuple[type, ...]] = {}
+"""Whose methods are watched, by the name of the database."""
+
+
+def _keeps(host: Host, file: str, *others: str, writes: bool = True) -> None:
+    """A database has this file, and may make the others."""
+    folder, _ = place = place_of(host, os.path.realpath(file))
+    if writes:
+        note_written(host, place)
+    if folder is not None:
+        folder.trust([place_of(host, os.path.realpath(each)).path for each in ((file, *others) if writes else others)])
+
+
+def _opened(host: Host, database: Any, close: Any) -> None:
+    if host._disk is not None:
+        host._handles.databases[database] = close
+        host._moments.uses_files = True
+        watch(host)
+
+
+# --- SQLite --------------------------------------------------------------------------------------------------------------
+
+
+def _pragma(connection: Any, text: str) -> list[Any]:
+    cursor = sqlite3.Cursor(connection)
+    cursor.row_factory = None
+    rows: list[Any] = cursor.execute(f"PRAGMA {text}").fetchall()
+    return [[os.fsdecode(value) if isinstance(value, bytes) else value for value in row] for row in rows]
+
+
+def _sqlite_files(file: str) -> list[str]:
+    return [file + suffix for suffix in ("", "-journal", "-wal", "-shm")]
+
+
+def _last_look(host: Host, connection: Any) -> None:
+    """Before it is closed: which files it has attached, and whether it has synced its commits."""
+    with suppress(sqlite3.Error):
+        if not connection.total_changes:
+            return
+        connection.set_trace_callback(None)
+        connection.set_authorizer(None)
+        _pragma(connection, "busy_timeout = 0")
+        files = [file for _, _, file in _pragma(connection, "database_list")]
+        for file in filter(None, files[1:]):
+            _keeps(host, *_sqlite_files(file))
+        level = _pragma(connection, "synchronous")[0][0]
+        if files[0] and (level == 0 or (level == 1 and _pragma(connection, "journal_mode")[0][0] == "wal")):
+            how = "synchronous = NORMAL in WAL mode" if level else "synchronous = OFF"
+            host._doubts.unsynced[f"{place_of(host, files[0]).path} with {how}"] = None
+
+
+def _drop_connection(connection: Any) -> None:
+    """A cursor that has rows left would keep the file open and locked."""
+    for holder in gc.get_referrers(connection):
+        if issubclass(type(holder), sqlite3.Cursor):
+            with suppress(sqlite3.Error):
+                sqlite3.Cursor.close(holder)
+    _last_look(connection._simulated_host, connection)
+    with suppress(sqlite3.Error):
+        sqlite3.Connection.close(connection)
+
+
+class _Watched:
+    """A base of the class of connections, which by itself allows no weak references."""
+
+    _simulated_host: Host
+
+    def close(self) -> None:
+        """See `sqlite3.Connection`."""
+        self.__del__()
+        super().close()  # type: ignore[misc]
+
+    def __del__(self) -> None:
+        host = vars(self).get("_simulated_host")
+        if host is not None and host._world is playing.world and host_or_none() is not None:
+            _last_look(host, self)
+
+
+def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
+    __tracebackhide__ = True
+    this_host()
+    if len(args) > 5 and args[5] is sqlite3.Connection:
+        args = (*args[:5], _Connection, *args[6:])
+    elif len(args) <= 5 and options.get("factory", sqlite3.Connection) is sqlite3.Connection:
+        options["factory"] = _Connection
+    connection = call(*args, **options)
+    if file := _pragma(connection, "database_list")[0][2]:
+        name = os.fsdecode(args[0] if args else options["database"])
+        _keeps(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)
+    if host._disk is not None and hasattr(connection, "__dict__"):
+        connection._simulated_host = host
+        _opened(host, connection, _drop_connection)
+    return connection
+
+
+if sqlite3 is not None:
+    _Connection = type("Connection", (_Watched, sqlite3.Connection), {"__module__": "sqlite3"})
+    _classes["SQLite"] = (sqlite3.Connection, sqlite3.Cursor)
+    answers_for(sqlite3.connect, _connect)
+
+
+# --- LMDB ----------------------------------------------------------------------------------------------------------------
+
+
+class _Opens(type):
+    """The class of `lmdb.Environment` while a world is played. `lmdb.open` is another name for it."""
+
+    def __call__(cls, *args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        if (host := host_or_none()) is None:
+            return super().__call__(*args, **options)
+        this_host()
+        environment = super().__call__(*args, **options)
+        flags, path = environment.flags(), environment.path()
+        files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")
+        _keeps(host, *files, writes=not flags["readonly"])
+        if not flags["readonly"] and (not flags["sync"] or not flags["metasync"] or flags["map_async"]):
+            host._doubts.unsynced[f"{place_of(host, path).path} without sync or metasync, or with map_async"] = None
+        _opened(host, environment, cls.close)  # type: ignore[attr-defined]
+        return environment
+
+
+if lmdb is not None:
+    _classes["LMDB"] = (lmdb.Transaction,)
+
+
+@contextmanager
+def in_place() -> Iterator[None]:
+    """New environments of LMDB are noticed, until the block ends. Their class stays the object that it is."""
+    if lmdb is None:
+        yield
+        return
+    its_class = ctypes.c_void_p.from_address(
+        id(lmdb.Environment) + object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p)
+    )
+    before, its_class.value = its_class.value, id(_Opens)
+    try:
+        yield
+    finally:
+        its_class.value = before
+        watch(None)
+
+
+# --- crashes between transactions ------------------------------------------------------------------------------------------
+
+
+class _Watcher:
+    """A profiler for `sys.setprofile`: it is told of the calls of C methods, which cannot be replaced."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._depth = 0
+        """A database cannot be closed while it calls back."""
+
+    def __call__(self, frame: FrameType, event: str, method: Any) -> None:
+        if event[1] != "_" or method.__name__ not in CALLS or frame.f_globals is globals():
+            return
+        for name, classes in _classes.items():
+            if isinstance(method.__self__, classes):
+                if event == "c_call" and not self._depth and host_or_none() is self._host and not playing.dying:
+                    self._host._moments.reach(f"in {'commit' if '_' in method.__name__ else method.__name__} of {name}")
+                self._depth += 1 if event == "c_call" else -1
+
+
+def watch(host: Host | None) -> None:
+    """This host runs now. Its calls are watched only while a crash waits for it, and if no other profiler runs."""
+    profiler = sys.getprofile()
+    if profiler is None or isinstance(profiler, _Watcher):
+        if host is not None and host._moments.trap is not None and host._handles.databases:
+            sys.setprofile(_Watcher(host))
+        elif profiler is not None:
+            sys.setprofile(None)

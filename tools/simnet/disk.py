@@ -1,0 +1,251 @@
+"""The disk of a simulated host: what programs see now, and what a crash may leave of it. No I/O.
+
+The rules are those of `shardkv.tools.powercut.disk`, which lists all states of a finished recording. This model runs beside
+a program for as long as it likes, so it keeps only what is not durable yet, and draws one state. It differs in three ways:
+
+* A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.
+* A write that makes a file longer may end at any sector.
+* Calls about the same name stay in their order.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple
+
+from shardkv.tools.powercut.disk import SECTOR_BYTES
+
+PAGE_BYTES = 4096
+VERSIONS = 8
+"""How many older versions of a page or of a length are kept: the durable one, and the latest."""
+TORN_PAGES = 64
+"""If more pages of a file are not synced, each is lost or kept as a whole."""
+REPLACED_PAGES = 4096
+"""How much is kept of files that have lost their names. Beyond that the oldest of these calls become durable, but never the
+last two."""
+ALL, NOTHING, A_PART = HOW_MUCH = ("all", "nothing", "a part")
+
+
+@dataclass(eq=False)
+class File:
+    """A regular file. A page ends early, or is missing, where it has only zeros."""
+
+    pages: dict[int, bytes] = field(default_factory=dict)
+    size_bytes: int = 0
+    trusted: bool = False
+    """A database writes it, in C. All that it holds is durable, and `pages` says nothing."""
+    mode: int = 0o644
+    time_s: float = 0.0
+    """With `mode`: what it had when it lost a name."""
+    _older: dict[int, list[bytes]] = field(default_factory=dict)
+    """The earlier versions of the pages that are not synced. The first is the durable one."""
+    _sizes: list[int] = field(default_factory=list)
+    _failed: dict[int, list[bytes]] = field(default_factory=dict)
+    """The same for the pages whose sync has failed."""
+
+    def _put(self, number: int, page: bytes) -> None:
+        versions = self._older.get(number)
+        if versions is None:
+            versions = self._older[number] = self._failed.pop(number, [])
+        _keep(versions, self.pages.get(number, b""))
+        self.pages[number] = page
+
+    def write(self, offset: int, data: bytes, *, synced: bool = False) -> None:
+        """With `synced`, as with O_DSYNC, these bytes are durable, and no others."""
+        end = offset + len(data)
+        for number in range(offset // PAGE_BYTES, -(-end // PAGE_BYTES)):
+            at = max(offset - number * PAGE_BYTES, 0)
+            part = data[number * PAGE_BYTES + at - offset : (number + 1) * PAGE_BYTES - offset]
+            self._put(number, _patched(self.pages.get(number, b""), at, part))
+            if synced:
+                versions = [_patched(version, at, part) for version in self._older.pop(number)]
+                if any(version != self.pages[number] for version in versions):
+                    self._older[number] = versions
+        if end > self.size_bytes:
+            self.resize(end)
+        if synced:
+            self._sizes = [max(size, end) for size in self._sizes]
+
+    def resize(self, size_bytes: int) -> None:
+        """Cut it off, or let it grow by zeros."""
+        if size_bytes < self.size_bytes:
+            for number, page in list(self.pages.items()):
+                if len(page) > (kept := max(size_bytes - number * PAGE_BYTES, 0)):
+                    self._put(number, page[:kept])
+        if size_bytes != self.size_bytes:
+            _keep(self._sizes, self.size_bytes)
+            self.size_bytes = size_bytes
+
+    def sync(self) -> None:
+        """Its bytes and its length are durable."""
+        self._older.clear()
+        self._sizes.clear()
+
+    def fail_to_sync(self) -> None:
+        """The pages stay readable, and are not written again."""
+        self._failed.update(self._older)
+        self._older.clear()
+
+    def crash(self, rng: Random) -> list[int] | None:
+        """Lose all, nothing or a part of what is not durable. Returns the pages that differ now; None if nothing does."""
+        older, sizes = {**self._failed, **self._older}, [*self._sizes, self.size_bytes]
+        self._failed.clear()
+        self.sync()
+        if (not older and len(sizes) == 1) or (how := rng.choice(HOW_MUCH)) == ALL:
+            return None
+        self.size_bytes = sizes[0] if how == NOTHING else _some_size(sizes, rng)
+        only_shorter = how == A_PART and self.size_bytes < sizes[-1] and rng.random() < 0.5
+        changed = []
+        for number, versions in sorted(older.items()):
+            page = newest = self.pages.get(number, b"")
+            if how == NOTHING:
+                page = versions[0]
+            elif not only_shorter:
+                page = _torn([*versions, newest], rng) if len(older) <= TORN_PAGES else rng.choice((*versions, newest))
+            self.pages[number] = page = page[: max(self.size_bytes - number * PAGE_BYTES, 0)]
+            if page.rstrip(b"\0") != newest.rstrip(b"\0"):
+                changed.append(number)
+        return changed if changed or self.size_bytes != sizes[-1] else None
+
+
+def _keep(versions: list[bytes] | list[int], version: bytes | int) -> None:
+    versions.append(version)  # type: ignore[arg-type]
+    if len(versions) > VERSIONS:
+        del versions[1]
+
+
+def _patched(page: bytes, at: int, part: bytes) -> bytes:
+    return page[:at].ljust(at, b"\0") + part + page[at + len(part) :]
+
+
+def _torn(versions: list[bytes], rng: Random) -> bytes:
+    starts = range(0, max(map(len, versions)), SECTOR_BYTES)
+    return b"".join(rng.choice(versions)[at : at + SECTOR_BYTES].ljust(SECTOR_BYTES, b"\0") for at in starts)
+
+
+def _some_size(sizes: list[int], rng: Random) -> int:
+    """One of these, or the end of a sector on the way to it."""
+    at = rng.randrange(len(sizes))
+    on_the_way = range((sizes[at - 1] // SECTOR_BYTES + 1) * SECTOR_BYTES, sizes[at], SECTOR_BYTES) if at else ()
+    return rng.choice(on_the_way) if on_the_way and rng.random() < 0.5 else sizes[at]
+
+
+@dataclass(eq=False)
+class Link:
+    """A symbolic link. It is there whole, or not at all."""
+
+    target: str
+
+
+@dataclass(eq=False)
+class Directory:
+    """`names` is what programs see. `pending` has the numbers of the calls that lead there from `durable`."""
+
+    names: dict[str, Node] = field(default_factory=dict)
+    durable: dict[str, Node] = field(default_factory=dict)
+    pending: dict[int, None] = field(default_factory=dict)
+    mode: int = 0o755
+
+
+Node = File | Link | Directory
+
+
+class Change(NamedTuple):
+    """A name comes to mean a node, or nothing."""
+
+    directory: Directory
+    name: str
+    node: Node | None
+
+    def apply(self, names: dict[str, Node]) -> None:
+        """To the names of its directory."""
+        if self.node is None:
+            names.pop(self.name, None)
+        else:
+            names[self.name] = self.node
+
+
+class Names:
+    """All directories of a disk. The changes of one call are durable together, or not at all."""
+
+    def __init__(self) -> None:
+        self.root = Directory()
+        self._calls: dict[int, tuple[Change, ...]] = {}
+        self._count = 0
+        self._replaced: deque[tuple[int, int]] = deque()
+        """Calls that took a name from a file, each with its number of pages."""
+        self._replaced_pages = 0
+        self._moves = Change(Directory(), "", None)
+        """A part of each call that moves a directory. It keeps them in order, so that none ends up inside of itself."""
+
+    def change(self, *changes: Change) -> None:
+        """One call."""
+        if isinstance(changes[-1].node, Directory) and changes[0].directory is not changes[-1].directory:
+            changes = (self._moves, *changes)
+        self._count += 1
+        self._calls[self._count] = changes
+        before = changes[-1].directory.names.get(changes[-1].name)
+        for change in changes:
+            change.apply(change.directory.names)
+            change.directory.pending[self._count] = None
+        if isinstance(before, File):
+            self._replaced.append((self._count, len(before.pages) + 1))
+            self._replaced_pages += len(before.pages) + 1
+            while self._replaced_pages > REPLACED_PAGES and len(self._replaced) > 2:
+                call, pages = self._replaced.popleft()
+                self._replaced_pages -= pages
+                self._store([call])
+
+    def sync(self, directory: Directory, name: str | None = None) -> None:
+        """All names of a directory are durable, or this one."""
+        calls = list(directory.pending)
+        self._store(calls if name is None else [call for call in calls if self._is_about(call, directory, name)])
+
+    def sync_all(self) -> None:
+        """All names are durable."""
+        self._store(list(self._calls))
+
+    def _is_about(self, call: int, directory: Directory, name: str) -> bool:
+        return any(change.directory is directory and change.name == name for change in self._calls[call])
+
+    def _store(self, calls: list[int]) -> None:
+        """These calls are durable, and the earlier ones about the same names."""
+        chosen = {call for call in calls if call in self._calls}
+        names = {change[:2] for call in chosen for change in self._calls[call]}
+        if any(call not in chosen for directory in {name[0] for name in names} for call in directory.pending):
+            names, latest = set(), max(chosen)
+            for call in reversed([call for call in self._calls if call <= latest]):
+                about = {change[:2] for change in self._calls[call]}
+                if call in chosen or about & names:
+                    chosen.add(call)
+                    names |= about
+        for call in sorted(chosen):
+            for change in self._calls.pop(call):
+                change.apply(change.directory.durable)
+                change.directory.pending.pop(call, None)
+
+    def crash(self, rng: Random) -> None:
+        """Lose all, none or some of the calls that are not durable."""
+        how = rng.choice(HOW_MUCH) if self._calls else ALL
+        calls, self._calls = self._calls, {}
+        lost: set[tuple[Directory, str]] = set()
+        for changes in calls.values():
+            about = {change[:2] for change in changes}
+            if how == NOTHING or about & lost or (how == A_PART and rng.random() < 0.5):
+                lost |= about
+            else:
+                for change in changes:
+                    change.apply(change.directory.durable)
+        for directory in {change.directory for changes in calls.values() for change in changes}:
+            directory.names = dict(directory.durable)
+            directory.pending.clear()
+
+    def walk(self, directory: Directory | None = None, prefix: str = "") -> Iterator[tuple[str, Node]]:
+        """All that programs see, with its paths. A directory comes before what is in it."""
+        for name, node in sorted((directory or self.root).names.items()):
+            yield prefix + name, node
+            if isinstance(node, Directory):
+                yield from self.walk(node, f"{prefix}{name}/")

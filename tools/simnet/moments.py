@@ -1,0 +1,169 @@
+"""The moments at which a crash does the most harm, and the time that a host spends in its file calls.
+
+Python cannot be stopped inside of a call that does not await. So a random crash waits for such a moment, and happens
+inside of the call. And a sync is done at once, but the host gets its next turn only when the time for it has passed.
+
+That alone would hide an answer that is sent before its sync: the sync is done when the answer arrives. So a host that syncs
+behind a send is often held up between the two. That can happen to any process, so it hurts no correct program.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import trio
+
+from shardkv.tools.simnet import tasks
+from shardkv.tools.simnet.current import HostDown
+from shardkv.tools.simnet.own_code import Line, calling_line
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.host import Host
+
+SYNC_S = (0.0002, 0.002)
+"""How long a sync takes."""
+SLOWER_S = (0.01, 0.2)
+"""How much longer it takes on a slow disk."""
+HELD_UP_S = (0.002, 0.006)
+"""How long a host may be held up between a send and a sync. With the usual latency the packet arrives meanwhile."""
+HOLD_UPS = 2
+"""How often that happens before the host has to sync behind a send again. So other programs are hardly slowed down."""
+CHANCES = (0.3, 0.15, 0.05)
+"""How likely a crash is at each moment. Small ones reach the end of a long row of calls."""
+WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
+"""There is most to lose just before a sync is done."""
+
+
+class _Trap(NamedTuple):
+    """A crash or a kill that waits for a moment."""
+
+    strike: Callable[[], object]
+    chance: float
+    rng: Random
+    over: trio.Event
+
+
+class Moments:
+    """Of one host."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._clock = host._world._clock
+        self._rng = host._world.rng("moments", host.name)
+        self.trap: _Trap | None = None
+        self.uses_files = False
+        self.has_sent = False
+        self.slow: bool | None = None
+        self.busy_until_s = 0.0
+        """Before this time its tasks get no turn."""
+        self.last_call: tuple[str, Line | None] = "", None
+        """The latest file call of its programs."""
+        self.where = ""
+        """While a trap strikes: in which call and line, for people."""
+        self._waiting: list[tuple[trio.lowlevel.Task, Any]] = []
+        self._sent_s = -1.0
+        self._hold_ups = HOLD_UPS
+        self._syncing = {"fsync", "fdatasync"}
+        """The names of the functions that have synced in a thread."""
+        self._in_thread = ""
+
+    # --- crashes -------------------------------------------------------------------------------------------------------
+
+    async def strike_at_one(self, strike: Callable[[], object], rng: Random) -> None:
+        """Call `strike` at one of the next moments. Also returns if the host goes down for another reason."""
+        trap = self.trap = _Trap(strike, rng.choice(CHANCES), rng, trio.Event())
+        self._clock.at_host = None  # its next turn begins anew: the calls of databases are watched then
+        try:
+            await trap.over.wait()
+        finally:
+            if self.trap is trap:
+                self.trap = None
+
+    def file_call(self, name: str) -> None:
+        """A program is about to change a file."""
+        self.uses_files = True
+        self.last_call = name, calling_line(sys._getframe(1))
+        if self.trap is not None:
+            self.reach(f"in {name}", WEIGHTS.get(name, 1.0))
+
+    def reach(self, what: str, weight: float = 1.0) -> None:
+        """A program is at such a moment. Raises `HostDown` if it ends here."""
+        if (
+            (trap := self.trap) is not None
+            and tasks.runs_below(self._host._root)
+            and trap.rng.random() < weight * trap.chance
+        ):
+            line = calling_line(sys._getframe(1))
+            self.where = f" {what}" if line is None else f" {what}, at {line}"
+            try:
+                trap.strike()
+            except Exception as error:  # noqa: BLE001  # tidy: the dead task would take it along
+                self._host._world._fail(error)
+            self.where = ""
+            raise HostDown
+
+    def end(self) -> None:
+        """The programs have ended."""
+        if self.trap is not None:
+            self.trap.over.set()
+        self.trap, self.busy_until_s = None, 0.0
+        self._wake()
+
+    # --- time ----------------------------------------------------------------------------------------------------------
+
+    def sent(self) -> None:
+        """A program has given a packet to the network."""
+        self.has_sent = True
+        if self.trap is not None:
+            self.reach("after a send")
+        if self.uses_files:
+            if self._hold_ups and self._rng.random() < 0.5:
+                self._hold_ups -= 1
+                self._spend(self._rng.uniform(*HELD_UP_S))
+            self._sent_s = max(self._clock.now, self.busy_until_s)
+
+    def synced(self) -> None:
+        """A program has synced. That takes time."""
+        if self._clock.now <= self._sent_s + SYNC_S[0]:
+            self._hold_ups = HOLD_UPS
+        seconds = self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
+        if self._host._in_thread:
+            self._syncing.add(self._in_thread)
+            self._host._asleep_s += seconds
+        else:
+            self._spend(seconds)
+
+    def thread_waits_s(self, function: Any) -> float:
+        """How long it takes until a thread begins. For one that syncs, other tasks must be able to come first."""
+        return self._rng.choice((0.0, self._rng.uniform(*HELD_UP_S))) if _name(function) in self._syncing else 0.0
+
+    def thread_begins(self, function: Any) -> None:
+        """This function runs in a thread now."""
+        self._in_thread = _name(function)
+
+    def _spend(self, seconds: float) -> None:
+        self.busy_until_s = max(self._clock.now, self.busy_until_s) + seconds
+
+    def put_off(self, task: trio.lowlevel.Task) -> None:
+        """Trio is about to give a task of the host a turn, but the host is busy."""
+        tasks.skip_turn(task, partial(self._wait, task))
+
+    def _wait(self, task: trio.lowlevel.Task, told: Any) -> None:
+        if not self._waiting:
+            self._clock.later(self.busy_until_s - self._clock.now, self._wake)
+        self._waiting.append((task, told))
+
+    def _wake(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for task, told in waiting:
+            trio.lowlevel.reschedule(task, told)
+
+
+def _name(function: Any) -> str:
+    while isinstance(function, partial):
+        function = function.func
+    return str(getattr(function, "__qualname__", type(function).__qualname__))

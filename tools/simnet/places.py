@@ -1,0 +1,106 @@
+"""Whose file a call is about: that of a host's folder, or one outside of all of them, which no crash touches."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from types import BuiltinFunctionType
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from shardkv.tools.simnet.redirects import copy_of
+
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.files import Folder
+    from shardkv.tools.simnet.host import Host
+
+DELETED = " (deleted)"
+SYSTEM = ("/dev/", "/proc/", "/sys/")
+PYTHONS = tuple(f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
+
+
+def real(function: Any) -> Any:
+    """The same built-in function, as it is outside of a world."""
+    return copy_of(function) if isinstance(function, BuiltinFunctionType) else function
+
+
+_open, _close = real(os.open), real(os.close)
+
+
+class Place(NamedTuple):
+    """`path` is relative to the folder. Without a folder it is absolute."""
+
+    folder: Folder | None
+    path: str
+
+
+def _path_of(fd: int) -> str:
+    return os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115  # ten times as fast
+
+
+def _whole(path: Any, folder_fd: int | None) -> str:
+    """The path without symbolic links, but for its last part. Empty if the call is going to fail."""
+    with suppress(OSError, TypeError, ValueError):
+        if isinstance(path, int):
+            return _path_of(path)
+        text = os.fsdecode(path)
+        above, slash, name = (text.rstrip("/") or text).rpartition("/")
+        if name in (".", ".."):
+            above, slash, name = text, "/", ""
+        if not slash and folder_fd is None:
+            return f"{os.getcwd()}/{name}"  # noqa: PTH109  # the same
+        fd = _open(above or slash or ".", os.O_PATH | os.O_DIRECTORY, dir_fd=folder_fd)
+        try:
+            return f"{_path_of(fd).rstrip('/')}/{name}".rstrip("/")
+        finally:
+            _close(fd)
+    return ""
+
+
+def place_of(host: Host, path: Any, folder_fd: int | None = None) -> Place:
+    """Where a file is, or would be. `path` may be a descriptor."""
+    whole, world = _whole(path, folder_fd), host._world
+    name, _, inside = whole.removeprefix(f"{world._folder}/").partition("/")
+    owner = world.net.hosts.get(name)
+    return Place(None, whole) if owner is None or owner._disk is None else Place(owner._disk, inside)
+
+
+def _outside(host: Host, place: Place) -> str | None:
+    """The whole path, if it is data that a program keeps outside of its host's folder."""
+    if host._disk is None or place.folder is host._disk:
+        return None
+    path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
+    is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
+    return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None
+
+
+def note_written(host: Host, place: Place) -> None:
+    """A program has made or changed this."""
+    if (path := _outside(host, place)) is not None:
+        _note_shared(host, path)
+        host._doubts.written[path] = host._doubts.not_told[path] = None
+
+
+def note_removed(host: Host, place: Place) -> None:
+    """A program has removed this. Nothing is left to tell of a temporary file."""
+    if (path := _outside(host, place)) is not None:
+        if path in host._doubts.written:
+            del host._doubts.written[path]
+            host._doubts.not_told.pop(path, None)
+        else:
+            note_written(host, place)
+
+
+def note_read(host: Host, place: Place) -> None:
+    """A program has opened this to read it."""
+    if place.folder is host._disk:
+        host._moments.uses_files = True
+    elif (path := _outside(host, place)) is not None and not path.startswith(PYTHONS) and not path.endswith(".py"):
+        _note_shared(host, path)
+        host._doubts.read[path] = None
+
+
+def _note_shared(host: Host, path: str) -> None:
+    for other in host._world.net.hosts.values():
+        if other is not host and path in other._doubts.written:
+            host._doubts.shared.setdefault(path, other.name)
