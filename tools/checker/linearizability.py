@@ -85,14 +85,18 @@ MISSING = State(None, 0)
 class VersionedModel(Model):
     """Keys with a value and a version: "get", "put" and "delete". `docs/history-format.md` describes the answers.
 
-    `initial` has the value and the version of each key that exists at the beginning.
+    `initial` has the value and the version of each key that exists at the beginning. With `jumps`, a put may give any
+    greater version, as the first one after a restore does.
     """
 
     ops = OPS
     reads = ("get",)
 
-    def __init__(self, initial: Mapping[str | bytes, tuple[str | bytes, int]] | None = None) -> None:
+    def __init__(
+        self, initial: Mapping[str | bytes, tuple[str | bytes, int]] | None = None, *, jumps: bool = False
+    ) -> None:
         super().__init__()
+        self._jumps = jumps
         self.initial = {
             key_bytes(key): State(key_bytes(value), int(version)) for key, (value, version) in (initial or {}).items()
         }
@@ -110,11 +114,11 @@ class VersionedModel(Model):
 
     def _step(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
-        return step(state, op)
+        return step(state, op, self._jumps)
 
     def _effect(self, state: State, op: Op) -> State | Impossible:
         """See `Model`."""
-        return effect(state, op)
+        return effect(state, op, self._jumps)
 
     def _same(self, op: Op) -> Hashable:
         """See `Model`."""
@@ -138,7 +142,7 @@ class VersionedModel(Model):
 
     def _search(self, key: bytes, ops: Sequence[Op], steps_max: int) -> Search:
         """See `Model`."""
-        return VersionedSearch(self, key, ops, steps_max)
+        return VersionedSearch(self, key, ops, steps_max, self._jumps)
 
     def _sort_out(self, ops: Sequence[Op]) -> Sorted:
         """See `Model`."""
@@ -158,12 +162,13 @@ class VersionedModel(Model):
                 continue
             read = reads.get(op.value, []) if op.op == "put" else []
             if op.result == "ok" and op.op == "put":
-                known.append(Known(_versioned(op, read if writers[op.value] == 1 else []), op))
+                known.append(Known(_versioned(op, read if writers[op.value] == 1 else [], self._jumps), op))
             elif op.result != "maybe":
                 known.append(Known(op, op))
             elif read and writers[op.value] == 1:
                 end = min(get.end for get in read)
-                known.append(Known(_versioned(replace(op, result="ok", now=None, end=max(end, op.start)), read), op))
+                done = replace(op, result="ok", now=None, end=max(end, op.start))
+                known.append(Known(_versioned(done, read, self._jumps), op))
             elif op.happened and op.now is not None:
                 known.append(Known(replace(op, result="ok", end=FOREVER), op))
             else:
@@ -171,13 +176,13 @@ class VersionedModel(Model):
         return Sorted.of(known, unknown.values())
 
 
-def _versioned(put: Op, read: list[Op]) -> Op:
+def _versioned(put: Op, read: list[Op], jumps: bool) -> Op:
     """Add the version that a put gave, if its condition or a read tells it."""
-    told = [put.now, put.version + 1 if put.version else None, *(get.now for get in read)]
+    told = [put.now, put.version + 1 if put.version and not jumps else None, *(get.now for get in read)]
     return replace(put, now=next((version for version in told if version is not None), None))
 
 
-def step(state: State, op: Op) -> State | Impossible:
+def step(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """The state after an operation whose answer is known."""
     told = op.result
     if told == "no key":
@@ -191,7 +196,7 @@ def step(state: State, op: Op) -> State | Impossible:
         return _known(state, op.now) if state.value == op.value and state.may_be(op.now) else IMPOSSIBLE
     if op.op == "delete":
         return effect(state, op) if state.may_be(op.now) and op.version in (None, op.now or op.version) else IMPOSSIBLE
-    after = effect(state, op)
+    after = effect(state, op, jumps)
     if after is IMPOSSIBLE or op.now is None:
         return after
     return State(op.value, op.now) if after.may_be(op.now) else IMPOSSIBLE
@@ -202,15 +207,15 @@ def _known(state: State, version: int | None) -> State:
     return state if state.exact or version is None else State(state.value, version)
 
 
-def effect(state: State, op: Op) -> State | Impossible:
+def effect(state: State, op: Op, jumps: bool = False) -> State | Impossible:
     """The state after a put or delete, if it takes effect. That is impossible if the key has another version."""
     if op.op == "delete":
         return State(None, op.version or op.now or state.version) if state.may_be(op.version) else IMPOSSIBLE
     if state.value is None:
         return IMPOSSIBLE if op.version else State(op.value, state.version + 1, exact=False)
     if op.version is None:
-        return State(op.value, state.version + 1, state.exact)
-    return State(op.value, op.version + 1) if state.may_be(op.version) else IMPOSSIBLE
+        return State(op.value, state.version + 1, state.exact and not jumps)
+    return State(op.value, op.version + 1, not jumps) if state.may_be(op.version) else IMPOSSIBLE
 
 
 # --- the search -----------------------------------------------------------------------------------------------------
@@ -244,8 +249,9 @@ class _Wanted:
 class VersionedSearch(Search):
     """Knows that versions count the writes."""
 
-    def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int) -> None:
+    def __init__(self, model: Model, key: bytes, ops: Sequence[Op], steps_max: int, jumps: bool = False) -> None:
         super().__init__(model, key, ops, steps_max)
+        self.jumps = jumps
         known = [one.op for one in self.known]
         self.read = {op.value for op in known if op.op == "get"}
         writes = [op for op in known if op.op == "put" and op.result == "ok"]
@@ -265,7 +271,7 @@ class VersionedSearch(Search):
 
     def step(self, state: State, op: Op) -> State | Impossible:
         """See `Search`."""
-        after = step(state, op)
+        after = step(state, op, self.jumps)
         return after if after is IMPOSSIBLE or after is state else self._plain(after)
 
     def used(self, counts: tuple[int, ...]) -> tuple[int, ...]:
@@ -286,7 +292,7 @@ class VersionedSearch(Search):
             count, ops = counts[number], self.classes[number]
             if count == len(ops) or ops[count].start > place.until:
                 continue
-            after = effect(state, ops[count])
+            after = effect(state, ops[count], self.jumps)
             if after is not IMPOSSIBLE and (not self.lazy or wanted.wants(state, ops[count])):
                 found.append((ops[count], (low, bits, with_one_more(counts, number), self._plain(after))))
         return found

@@ -37,6 +37,9 @@ UNKNOWN = 4
 @click.option(
     "--strict", is_flag=True, help="Do not pass a history in which keys begin at version 1 again after a delete."
 )
+@click.option(
+    "--jumps", is_flag=True, help="A put may give any greater version, as the first one after a restore does."
+)
 @click.option("--html", type=click.Path(dir_okay=False, path_type=Path), help="Write the operations as an HTML page.")
 @click.option(
     "--steps",
@@ -53,6 +56,7 @@ def check(
     isolation: str | None,
     by_key: bool,
     strict: bool,
+    jumps: bool,
     html: Path | None,
     steps: int,
     as_json: bool,
@@ -70,7 +74,10 @@ def check(
     """
     from shardkv.tools.checker.picture import picture
 
-    model = model_of(name, initial, {} if isolation is None else {"isolation": isolation})
+    if jumps and name != "versioned":
+        fail(f"--jumps is for keys with versions, not for --model {name}", USAGE)
+    options: dict[str, Any] = {} if isolation is None else {"isolation": isolation}
+    model = model_of(name, initial, options | ({"jumps": True} if jumps else {}))
     if html is not None and html.exists() and history.exists() and html.samefile(history):
         fail(f"--html {html} is the history itself: name another file", USAGE)
     ops = _read(history, model, by_key)

@@ -120,3 +120,16 @@ def test_a_picture_hides_nothing_of_what_a_client_said() -> None:
         "put k=<i> -> ok, version 1",
         "get k -> x&y, version 1",
     ]
+
+
+@pytest.mark.parametrize(("version", "plain", "told"), [(4, 0, 0), (1 << 48, 1, 0), (3, 1, 1), (2, 1, 1)])
+@pytest.mark.parametrize("condition", [None, 3])
+@pytest.mark.parametrize("result", ["ok", "maybe"])
+def test_versions_may_jump_only_if_that_is_told_and_never_back(version, plain, told, condition, result) -> None:
+    ops = [
+        Op("a", "put", b"k", b"one", None, 0, 1, "ok", 3),
+        Op("a", "put", b"k", b"two", condition, 2, 3, result, version if result == "ok" else None),
+        Op("b", "get", b"k", b"two", None, 4, 5, "ok", version),
+    ]
+    text = "".join(to_line(op) + "\n" for op in ops)
+    assert (run("-", text=text)[0], run("-", "--jumps", text=text)[0]) == (plain, told)
