@@ -196,8 +196,8 @@ TEXT_MAX = 2000
 
 
 class Repair(NamedTuple):
-    """A change of the `kind` "rebuild" or "recovery". It leads from configuration `after` to `num`, without the groups that
-    are `lost`. `text` says what was done, for people."""
+    """A change of the `kind` "rebuild", "recovery" or "restore". It leads from configuration `after` to `num`, without the
+    groups that are `lost`. `text` says what was done, for people."""
 
     kind: str
     after: int

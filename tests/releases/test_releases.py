@@ -93,7 +93,7 @@ def test_a_cluster_that_was_killed_goes_on(top, monkeypatch):
 @pytest.mark.process
 def test_exports_become_a_cluster(top, monkeypatch):
     for file in sorted((top / "exports").iterdir()):
-        restore_peer(file, top / "restored" / file.stem)
+        assert "will give out again the versions" in restore_peer(file, top / "restored" / file.stem)["warning"]
     run_and_use(upgraded(top, "restored", monkeypatch), expected(top, "exports"))
 
 

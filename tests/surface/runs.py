@@ -42,7 +42,7 @@ def quick(run: Runner) -> None:
     run("get k", "no cluster")
     try:
         run("up --detach --ctrl-peers 1 --groups 1 --replicas 1 --shards 2 --json", SHARDKV_FAILPOINTS="")
-        for part in (_data, _variables, _control, _live_files, _peers):
+        for part in (_data, _variables, _control, _backups, _live_files, _peers):
             part(run)
     finally:
         run("down --json")
@@ -155,6 +155,14 @@ def _control(run: Runner) -> None:
     run("upgrade --json")
     run("status --json")
     run("top --count 1 --every 0.1 --json")
+
+
+def _backups(run: Runner) -> None:
+    run("backup one.backup --json")
+    run("backup one.backup", "the file exists")
+    run("restore one.backup --folder restored-notes --json")
+    Path("cut.backup").write_bytes(Path("one.backup").read_bytes()[:-1])
+    run("restore cut.backup --folder cut-notes", "the file is damaged")
 
 
 def _live_files(run: Runner) -> None:

@@ -1,5 +1,8 @@
 """Backups: the keys of a cluster or a folder in one file, and the way from there into shards.
 
+folder    back up a folder, and restore one
+restore   give a new cluster its shards and its first configuration
+floor     the floor of versions after a restore
 frames    the frames of backups and exports
 file      the file of a backup: its writer and its reader
 take      write a cluster or a folder to a backup

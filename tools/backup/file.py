@@ -20,7 +20,7 @@ from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import MAX_KEY_BYTES, MAX_VALUE_BYTES, checked_int, decode_entries
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
 from shardkv.store.directory import sync_directory
-from shardkv.tools.backup.frames import FrameReader, FrameWriter, too_new
+from shardkv.tools.backup.frames import FrameReader, FrameWriter, begins_with, too_new
 from shardkv.tools.backup.source import ROW
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail
 
@@ -219,11 +219,7 @@ class _Count:
 
 def is_backup(file: Path) -> bool:
     """Whether this is a file that begins like a backup."""
-    with suppress(OSError):
-        if file.is_file():
-            with file.open("rb") as stream:
-                return stream.read(len(MAGIC)) == MAGIC
-    return False
+    return begins_with(file, MAGIC)
 
 
 @contextmanager

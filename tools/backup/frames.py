@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import struct
 import zlib
+from contextlib import suppress
 from hashlib import sha256
+from pathlib import Path
 from typing import IO, Any
 
 from shardkv.store.engine import CannotOpen, FormatMismatch
@@ -93,6 +95,15 @@ class FrameReader:
     def _end(self) -> None:
         if self._stream.read(1):
             raise self._bad("bytes after the trailer")
+
+
+def begins_with(file: Path, magic: bytes) -> bool:
+    """Whether this is a file that can be read, and begins with these bytes."""
+    with suppress(OSError):
+        if file.is_file():
+            with file.open("rb") as stream:
+                return stream.read(len(magic)) == magic
+    return False
 
 
 def too_new(name: str, what: str, found: Any, known: int) -> FormatMismatch:

@@ -25,7 +25,7 @@ from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup.file import BackupReader, CheckedRow, ShardHead
 from shardkv.tools.backup.source import ROW
 
-CACHE_KIB = 16 << 10
+CACHE_KIB = 8 << 10
 
 
 @dataclass(slots=True)

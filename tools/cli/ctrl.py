@@ -127,13 +127,13 @@ def history(
 ) -> None:
     """List all configurations with their times.
 
-    Each line has the number, when the change began (UTC), how long it took, and which group owned which shard. A rebuild
-    and a recovery have a second line that says what was done. They may skip some numbers.
+    Each line has the number, when the change began (UTC), how long it took, and which group owned which shard. A rebuild,
+    a recovery and a restore have a second line that says what was done. They may skip some numbers.
 
     \b
     Example: shardkv ctrl history
-    --json: one object per configuration: num, begun_ms, in_force_ms, request, config, repair (rebuild, recovery or null),
-    note.
+    --json: one object per configuration: num, begun_ms, in_force_ms, request, config, repair (rebuild, recovery, restore or
+    null), note.
     """
 
     async def work(client: ControllerClient) -> tuple[list[PastConfig], dict[int, Repair]]:

@@ -37,6 +37,8 @@ SECTIONS = {
         "token": ("token:token", "Make, list and withdraw tokens: who may use the cluster, and how."),
         "init": ("serve:init", "Write the settings files of a cluster on several machines."),
         "serve": ("serve:serve", "Run one peer."),
+        "backup": ("backup:backup", "Save all keys of a running cluster, or of a folder, to a file."),
+        "restore": ("backup:restore", "Make a new cluster, or a folder, from a backup."),
         "upgrade": ("upgrade:upgrade", "Bring a cluster of an earlier release up to date."),
     },
     "Read disks": {

@@ -5,6 +5,8 @@ claim, settings           the directory of a cluster, and the settings files of 
 fork_server, processes    start peers, find them again, send them signals
 members, new_files        add and remove peers; the files of peers and groups that come later
 peer_calls                calls about peers: their state, the leader of a group
+old_keys                  a cluster that begins with the keys of a folder, a backup or exports
+backups                   back up a cluster, and restore one
 folder_source             fill a new cluster with the keys of a folder
 local                     `LocalCluster`: start, stop and change a cluster on this machine
 peer_directory            whose data a directory has, and how it is set aside

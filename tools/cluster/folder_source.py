@@ -10,19 +10,15 @@ their hash until then."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from random import SystemRandom
 from typing import Any
 
-import trio
-
 from shardkv.client.group_caller import ATTEMPT_S, GroupCaller
-from shardkv.config import ShardConfig, shard_of
-from shardkv.ctrler.config_store import Change
-from shardkv.ctrler.moves import Move, Mover, ShardGroup
+from shardkv.config import shard_of
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import entries_after, page_reply
@@ -30,10 +26,14 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import scope_of
 from shardkv.machine.versioned import Contents
 from shardkv.peer.kvsrv import time_at_start
+from shardkv.peer.replica import wall_ms
 from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command, pack_summary
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import Engine, ReadTxn
+from shardkv.tools.backup.floor import number_for
+from shardkv.tools.backup.restore import Groups, Installer, first_config, publish
+from shardkv.tools.cluster.old_keys import outside_controller
+from shardkv.tools.cluster.settings import Manifest
 
 
 class FolderSource:
@@ -79,10 +79,25 @@ class FolderSource:
                 changes=record.changes,
                 removed=record.removed,
                 time_ms=record.time_ms,
+                floor=record.floor,
                 last=position,
             )
             for record, position in zip((one.record() for one in contents), last, strict=True)
         ]
+
+    async def fill(
+        self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
+    ) -> None:
+        """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
+        fits its floor."""
+        config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
+        installer = Installer(config, level)
+        targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
+        for shard, gid in enumerate(config.shards):
+            tell(f"copying shard {shard} to group {gid}")
+            await installer.install(shard, self, targets[gid])
+        if self._record.floor:
+            await publish(outside_controller(rpc, manifest), config, groups, wall_ms)
 
     # --- as `ShardGroup` ---------------------------------------------------------------------------------------------
 
@@ -107,19 +122,6 @@ class FolderSource:
         return [int(Code.OK), pack_summary(summary)]
 
 
-class _OnlyChange:
-    """The change as a `StoredChange`. Nobody else knows of it, so nobody ends or cancels it."""
-
-    async def check(self, group: ShardGroup) -> None:
-        """It still runs."""
-
-    async def record_install(self, shard: int) -> None:
-        """Nothing to record: the change can be repeated."""
-
-    async def target_is_silent(self, shard: int) -> None:
-        """Wait for it."""
-
-
 @contextmanager
 def open_source(folder: Path, shards: int) -> Iterator[FolderSource]:
     """Open a folder for a cluster with so many shards. Nobody else can write to it meanwhile. Raises `Refused` if it
@@ -131,20 +133,3 @@ def open_source(folder: Path, shards: int) -> Iterator[FolderSource]:
         yield FolderSource(engine, shards)
     finally:
         engine.close()
-
-
-async def copy_shards(
-    source: FolderSource,
-    rpc: RpcClient,
-    groups: Mapping[int, Sequence[str]],
-    tell: Callable[[str], None],
-    level: int = LEVEL,
-) -> None:
-    """Install the shards of the first configuration, in which these groups share `source.shards` shards. `groups` is
-    {gid: addresses}, and `level` the cluster's. Waits for groups that do not answer."""
-    config = ShardConfig.initial(source.shards).join(groups)
-    mover = Mover(Change(config), _OnlyChange(), lambda step, shard: None, trio.current_time, level=level)
-    targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
-    for shard, gid in enumerate(config.shards):
-        tell(f"copying shard {shard} to group {gid}")
-        await mover.move(Move(shard, source, targets[gid]))

@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -34,6 +33,7 @@ from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.fork_server import fork_server
+from shardkv.tools.cluster.old_keys import RESTORE, Source, fit_number, imported, raise_floors
 from shardkv.tools.cluster.peer_calls import (
     PeerRow,
     controller_client,
@@ -70,10 +70,6 @@ from shardkv.tools.cluster.settings import (
 from shardkv.tools.failure import warn
 from shardkv.tools.legacy.names import with_old_members
 
-if TYPE_CHECKING:
-    from shardkv.tools.cluster.folder_source import FolderSource
-
-
 # --- what a new cluster consists of ----------------------------------------------------------------------------------
 
 
@@ -108,7 +104,7 @@ class Layout:
     lease_reads: bool = False
     keep_exports: int = 0
     redis: int = 0
-    source: FolderSource | None = None
+    source: Source | None = None
 
     def __post_init__(self) -> None:
         for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
@@ -288,6 +284,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Raise `ClusterError` unless the cluster gets the keys that it was made for."""
         if layout.source is not None and (manifest.published or not manifest.source):
             raise ClusterError(f"{self.folder}: there is a cluster already, and --from is for a new one")
+        if manifest.source.startswith(RESTORE) and manifest.source != layout.source_hash:
+            raise ClusterError(
+                f"{self.folder}: its restore was interrupted: run `shardkv restore` again with the same backup, or "
+                f"`shardkv down`, delete {self.folder.name} and start anew"
+            )
         if not manifest.published and manifest.source != layout.source_hash:
             raise ClusterError(
                 f"{self.folder}: its first `up --from` was interrupted: give the same folder again, or, if that has changed "
@@ -357,7 +358,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 manifest = self.prepare(layout)
                 gids = [gid for gid, group in manifest.groups.items() if group.active]
                 await trio.lowlevel.wait_readable(loaded)
-            for name in (name for gid in gids for name in manifest.names(gid)):
+            floor = await self._raise_floors(manifest, gids, report, limit_s)
+            for name in (name for gid in gids for name in manifest.names(gid) if not (floor and gid)):
                 self.start_one(name, report, fork=True)
             async with network(manifest.cluster, manifest.token) as rpc:
                 try:
@@ -367,9 +369,29 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                         manifest = await self._copy(layout.source, manifest)
                     with trio.fail_after(limit_s):
                         await self._publish(rpc, manifest)
+                        if floor:
+                            await self._end_import(manifest, floor)
                 except trio.TooSlowError:
                     why = f"after {limit_s:.0f} s{await self._short_of_space(rpc)}"
                     raise ClusterError(_not_usable(why, report)) from None
+
+    async def _raise_floors(self, manifest: Manifest, gids: list[int], report: UpReport, limit_s: float) -> int:
+        """In a cluster from exports, start the shard groups, and return their new floor. Otherwise 0."""
+        if (exports := imported(manifest)) is None:
+            return 0
+        groups = [gid for gid in gids if gid]
+        for name in (name for gid in groups for name in manifest.names(gid)):
+            self.start_one(name, report, fork=True)
+        async with network(manifest.cluster, manifest.secret) as rpc:
+            with trio.move_on_after(limit_s):
+                await self.wait_leaders(rpc, groups, report)
+                return await raise_floors(rpc, manifest, exports.num)
+        raise ClusterError(_not_usable(f"after {limit_s:.0f} s its groups have no floor of versions", report))
+
+    async def _end_import(self, manifest: Manifest, floor: int) -> None:
+        async with network(manifest.cluster, manifest.secret) as rpc:
+            await fit_number(rpc, manifest, floor)
+        write_manifest(self.folder, replace(manifest, source=""))
 
     def start_one(self, name: str, report: UpReport, *, fork: bool = False) -> None:
         """Start a peer, unless it is running or its directory is lost."""
@@ -431,14 +453,12 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 return found
         raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s")
 
-    async def _copy(self, source: FolderSource, manifest: Manifest) -> Manifest:
+    async def _copy(self, source: Source, manifest: Manifest) -> Manifest:
         """Give the groups their shards, with the keys of the source. Afterwards the manifest names no source: clients may
         write as soon as there is a configuration, and nobody may be told then to begin again."""
-        from shardkv.tools.cluster.folder_source import copy_shards
-
         level = max(group_levels(await self.status()).values(), default=LEVEL)
         async with network(manifest.cluster, manifest.secret) as rpc:  # only peers may move shards
-            await copy_shards(source, rpc, _first_groups(manifest), self.tell, level)
+            await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
         manifest = replace(manifest, source="")
         write_manifest(self.folder, manifest)
         return manifest

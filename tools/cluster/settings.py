@@ -364,7 +364,7 @@ class Manifest:
     """Where the first peer of group 1 answers Redis' clients on this machine; 0: nowhere. The next peers have the next ports,
     and the next groups begin 10 ports later. So peers from number 10 on get none."""
     source: str = ""
-    """The hash of the keys that the cluster begins with (`shardkv.tools.cluster.folder_source`). "" if it begins
+    """Names the keys that the cluster begins with (`shardkv.tools.cluster.old_keys`). "" if it begins
     empty, or has them all."""
     secret: Token | None = field(default_factory=new_token)
     """What the peers prove to each other; None where only commands are run."""

@@ -10,7 +10,8 @@ An export is one file, written and read as a stream. docs/disk-format.md has its
 `restore_peer` creates a peer of a new cluster. The first import into a folder creates its `cluster.toml`, with a new
 cluster id and free ports of this machine, and the others add their groups. The old cluster and the new one can run
 side by side: servers refuse callers from another cluster (`shardkv.raftlog.net.frames`), and controllers ignore the
-addresses that their state has from another one.
+addresses that their state has from another one. From level 4 on, the exports must fit together (`fit`), and the first `up`
+gives the shards a floor of versions (`shardkv.tools.cluster.old_keys`).
 """
 
 from __future__ import annotations
@@ -28,14 +29,15 @@ from typing import IO, Any
 from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
 from shardkv.places import peer_name
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_membership
-from shardkv.raftlog.storage import read_applied, read_base, read_entries
-from shardkv.raftlog.types import EntryKind, Member, Membership
+from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
+from shardkv.raftlog.types import OPERATIONS_LEVEL, EntryKind, Member, Membership
 from shardkv.store.data_file import GENERATION
 from shardkv.store.directory import locked_directory, make_directory, sync_directory
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
-from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, too_new
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
+from shardkv.tools.cluster.old_keys import Imported, imported
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.inspect.directory import (
@@ -47,6 +49,7 @@ from shardkv.tools.inspect.directory import (
     structure_findings,
     tables_of,
 )
+from shardkv.tools.inspect.fit import fit_of
 from shardkv.tools.inspect.verify import verify_peer
 from shardkv.tools.inspect.words import Row
 
@@ -179,9 +182,12 @@ Record = tuple[str, bytes, bytes]
 
 
 @contextmanager
-def new_directory(path: Path, *, check: bool = True) -> Iterator[Path]:
+def new_directory(
+    path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None
+) -> Iterator[Path]:
     """A directory to fill. Without an error it is then verified, synced, and renamed to `path`; after an error
-    nothing is left. Raises `CannotOpen` if `path` exists, or what was written is not fine."""
+    nothing is left. Raises `CannotOpen` if `path` exists, or what was written is not fine. `admit` gets the
+    verified directory before it has its name, and may refuse it."""
     must_be_new(path)
     try:
         make_directory(path.parent)
@@ -195,6 +201,7 @@ def new_directory(path: Path, *, check: bool = True) -> Iterator[Path]:
             yield temporary
             if check and (findings := verify_peer(temporary).findings):
                 raise CannotOpen(f"{path} would be damaged: {'; '.join(findings[:3])}")
+            admit(temporary)
             for lock in temporary.glob("*/lock.mdb"):
                 lock.unlink()
             sync_directory(temporary)
@@ -300,9 +307,11 @@ def export_peer(directory: Path, file: Path) -> Row:
     return {"file": str(file), **totals, "applied": applied}
 
 
-def import_peer(file: Path, directory: Path, cluster: bytes | None = None) -> Row:
-    """Create `directory` from an export, as a peer of `cluster`, or of its own one. Returns {directory, records}.
-    Raises `NotThere`, `BadFile`, `StoreError`; then there is no directory."""
+def import_peer(
+    file: Path, directory: Path, cluster: bytes | None = None, admit: Callable[[Path], None] = lambda made: None
+) -> Row:
+    """Create `directory` from an export, as a peer of `cluster`, or of its own one. Returns {directory, records}. See
+    `new_directory` for `admit`. Raises `NotThere`, `BadFile`, `StoreError`; then there is no directory."""
     old = _is_old_export(file)
     with _opened(file) as stream:
         reader = ExportReader(stream, str(file))
@@ -310,7 +319,7 @@ def import_peer(file: Path, directory: Path, cluster: bytes | None = None) -> Ro
         kinds = groupby(reader.records(), key=itemgetter(0))
         count = 0
         expected: list[list[str]] = []
-        with new_directory(directory, check=not old) as made:
+        with new_directory(directory, check=not old, admit=admit) as made:
             for stamp in reader.stamps:
                 tables = tables_of(stamp, with_log=with_log)
                 if old and stamp.kind == "state":
@@ -324,6 +333,17 @@ def import_peer(file: Path, directory: Path, cluster: bytes | None = None) -> Ro
             if sorted(reader.tables) != sorted(expected):
                 raise BadFile(f"{file} does not have each table of a peer once")
     return {"directory": str(directory), "records": count}
+
+
+def is_export(file: Path) -> bool:
+    """Whether this is a file that begins like an export."""
+    return begins_with(file, MAGIC)
+
+
+def count_records(file: Path) -> int:
+    """Check the frames of an export. Only an import checks what is in its records. Raises as `ExportReader`."""
+    with _opened(file) as stream:
+        return sum(1 for _ in ExportReader(stream, str(file)).records())
 
 
 def _is_old_export(file: Path) -> bool:
@@ -375,6 +395,11 @@ def copy_peer(directory: Path, new: Path) -> Row:
 
 # --- a cluster from exports ------------------------------------------------------------------------------------------
 
+NO_FLOOR = (
+    f"is from a cluster below level {OPERATIONS_LEVEL} (`shardkv upgrade`): the new one will give out again the versions "
+    "and lock tokens that came after the export, and it is not checked that the exports fit together"
+)
+
 
 def restore_peer(file: Path, directory: Path) -> Row:
     """Create `directory` from an export, as a peer of the new cluster in its folder. Returns {directory, records,
@@ -383,7 +408,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     with _opened(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
     if _is_old_export(file):
-        return {**import_peer(file, directory), "cluster": stamp.cluster.hex()}
+        return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": f"{file} {NO_FLOOR}"}
     folder, name = directory.parent, peer_name(stamp.gid, stamp.peer)
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
@@ -398,11 +423,36 @@ def restore_peer(file: Path, directory: Path) -> Row:
         raise CannotOpen(
             f"{file} is from the cluster in {folder}: import it into another folder, or give --same-cluster"
         )
-    found = import_peer(file, directory, manifest.cluster)
-    with open_peer(directory) as peer, peer.view() as view:
-        manifest = _with_peer(manifest, folder, peer, view)
-    write_manifest(folder, manifest)
-    return {**found, "cluster": manifest.cluster.hex()}
+    before = imported(manifest)
+    if before is not None and before.cluster != stamp.cluster.hex():
+        raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
+    # The controllers' level is the cluster's.
+    has_floor = before is not None or level_of(stamp.version) >= OPERATIONS_LEVEL
+
+    def admit(made: Path) -> None:
+        """The manifest comes first: after a crash, no peer may be there that `up` would start without its floor."""
+        with open_peer(made) as peer, peer.view() as view:
+            new = _with_peer(manifest, folder, peer, view)
+        write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
+
+    found = import_peer(file, directory, manifest.cluster, admit)
+    return {**found, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
+
+
+def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:
+    """The manifest of a cluster that waits for its floor. Raises `CannotOpen` unless the new peer in `made` fits the
+    others in its folder."""
+    peers = {gid: [made.parent / name for name in manifest.names(gid)] for gid in manifest.groups}
+    there = {gid: [path for path in paths if (path / "state").is_dir()] for gid, paths in peers.items()}
+    there[stamp.gid].append(made)
+    fit = fit_of(there)
+    if fit.why:
+        raise CannotOpen(
+            f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
+            "export a stopped cluster, or use `shardkv backup`"
+        )
+    num = max(fit.num, (imported(manifest) or Imported("", 0)).num)
+    return replace(manifest, source=Imported(stamp.cluster.hex(), num).source, shards=fit.shards or manifest.shards)
 
 
 def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> Manifest:

@@ -54,7 +54,8 @@ async def test_a_restored_cluster_never_talks_to_the_old_one(tmp_path: Path) -> 
             await restored.put("k", b"restored")
             assert await kv.get("k") == (b"of before", 1)
             await kv.put("k", b"old")
-            assert await restored.get("k") == (b"restored", 2)
+            assert (await restored.get("k")).value == b"restored"
+            assert (await restored.get("k")).version > (await kv.get("k")).version == 2
         refused = [
             event for name in names for event in old.process(name).events() if "refused" in event.get("text", "")
         ]

@@ -17,7 +17,7 @@ from shardkv.tools.inspect.findings import Verdict
 from shardkv.tools.inspect.scope import scope_of
 from shardkv.tools.inspect.verdict import judge, verify_places
 from shardkv.tools.inspect.verdict_text import lines, title
-from shardkv.tools.inspect.words import safe
+from shardkv.tools.inspect.words import Row, safe
 
 
 @click.command()
@@ -68,6 +68,26 @@ def _fitted(line: str) -> str:
     return textwrap.fill(line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
 
+def _verified_file(file: Path) -> Row:
+    """As a row of `verify_places`. `fine` has the words for a good one."""
+    from shardkv.store.engine import FormatMismatch
+    from shardkv.tools.backup.file import is_backup, open_backup
+    from shardkv.tools.backup.frames import BadFile
+    from shardkv.tools.cli.backup import counter, described
+    from shardkv.tools.inspect.export import count_records, is_export
+
+    row: Row = {"place": str(file), "findings": [], "opened": True, "unchecked": []}
+    try:
+        if is_export(file):
+            return row | {"fine": f"an export of {count_records(file)} records, whose checksums are right"}
+        with counter() as progress, open_backup(file, progress) as reader:
+            return row | {"fine": f"fine: {described(reader.verify())}"}
+    except BadFile as error:
+        return row | {"findings": [str(error)], "opened": is_backup(file) or is_export(file)}
+    except (FormatMismatch, OSError) as error:
+        return row | {"findings": [str(error)], "opened": False}
+
+
 def _exit_code(found: Verdict, directories: list[Path]) -> int:
     """Who names single peers does not ask about the others."""
     if found.result == "faulty":
@@ -82,14 +102,19 @@ def _exit_code(found: Verdict, directories: list[Path]) -> int:
 def verify(directories: list[Path], as_json: bool) -> None:
     """Check every page and record, compare log and state, and compare the peers and groups.
 
-    It finds the same damage and losses as the verdict, and lists them by place, without causes and advice.
+    It finds the same damage and losses as the verdict, and lists them by place, without causes and advice. A file of
+    `shardkv backup` is read whole, and checked as a restore checks it.
 
     \b
-    Example: shardkv inspect verify shardkv-data
+    Examples: shardkv inspect verify shardkv-data
+              shardkv inspect verify monday.backup
     --json: one object {place: [finding ...]}. All lists are empty if nothing is wrong.
     """
-    with progress_bar("checking") as progress:
-        found = verify_places(directories, progress)
+    files = [path for path in directories if path.is_file()]
+    found = [_verified_file(file) for file in files]
+    if others := [path for path in directories if path not in files]:
+        with progress_bar("checking") as progress:
+            found += verify_places(others, progress)
     wrong = any(one["findings"] for one in found)
     unchecked = [f"{one['place']}: {text}" for one in found for text in one["unchecked"]]
     listed = [one for one in found if one["findings"] or not one["unchecked"] or Path(one["place"]) in directories]
@@ -97,7 +122,7 @@ def verify(directories: list[Path], as_json: bool) -> None:
         put_out({one["place"]: one["findings"] for one in listed})
     else:
         for one in listed:
-            for finding in one["findings"] or ["fine by itself" if wrong or unchecked else "fine"]:
+            for finding in one["findings"] or ["fine by itself" if wrong or unchecked else one.get("fine", "fine")]:
                 click.echo(finding if one["place"] in finding else f"{one['place']}: {finding}")
         for line in unchecked:
             click.echo(line)

@@ -1,0 +1,215 @@
+"""Backups, restores and imports with real processes."""
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from itertools import count
+from random import Random
+
+import pytest
+import trio
+
+import shardkv
+from shardkv.store.engine import CannotOpen
+from shardkv.tools.backup.floor import number_for
+from shardkv.tools.checker.history import History
+from shardkv.tools.checker.linearizability import check_history
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.settings import read_manifest
+from shardkv.tools.inspect.export import export_peer, restore_peer
+from shardkv.tools.process_cluster import ProcessCluster
+
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
+SMALL = {"ctrl_peers": 1, "groups": 2, "replicas": 1, "shards": 2}
+
+
+async def do(*words, code=0):
+    command = [sys.executable, "-m", "shardkv", *map(str, words)]
+    done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+    assert done.returncode == code, (words, done.stdout, done.stderr)
+    return json.loads(done.stdout) if "--json" in words else (done.stdout + done.stderr).decode()
+
+
+@asynccontextmanager
+async def ended(folder):
+    """A cluster that a command may start in this folder."""
+    cluster = LocalCluster(folder)
+    try:
+        yield cluster
+    finally:
+        with trio.CancelScope(shield=True):
+            if (folder / "cluster.toml").exists():
+                cluster.running()
+                await cluster.kill_all()
+
+
+async def all_of(folder):
+    async with shardkv.connect(folder, deadline_s=30) as kv:
+        return {row.key: (row.value, row.version) async for row in kv.scan()}
+
+
+class Load:
+    """Each client writes its two keys in turn, which are in one shard. No call may fail."""
+
+    def __init__(self):
+        self.history = History()
+        self.keys = [[b"{%d}%s" % (client, name) for name in (b"a", b"b")] for client in range(6)]
+        self.is_over = False
+
+    async def run(self, cluster, client):
+        async with cluster.client(deadline_s=30) as kv:
+            for number in count():
+                key, value = self.keys[client][number % 2], b"%d" % number
+                op = self.history.begin(f"c{client}", "put", key, trio.current_time(), value=value)
+                version = await kv.put(key, value)
+                self.history.end(op, trio.current_time(), "ok", version=version)
+                if self.is_over:
+                    return
+                await trio.sleep(0.02)
+
+    def check(self, rows, began, end):
+        for pair in self.keys:
+            assert abs(int(rows[pair[0]][0]) - int(rows[pair[1]][0])) == 1, "a shard is not as of one moment"
+            for key in pair:
+                op = self.history.begin("backup", "get", key, began)
+                self.history.end(op, end, "ok", value=rows[key][0], version=rows[key][1])
+        check_history(self.history.ops)
+
+
+async def test_a_backup_during_a_move_with_load_and_kills_is_restored_into_more_shards(tmp_path):
+    bulk = {b"bulk%d" % number: Random(number).randbytes(20_000) for number in range(300)}
+    load, rng, file = Load(), Random(1), tmp_path / "b"
+    async with ProcessCluster(tmp_path / "old", shards=4) as old, old.client(deadline_s=30) as kv:
+        await kv.put_many(bulk)
+        control, moving = old.controller_client(), []
+
+        async def moves():
+            while not load.is_over:
+                shard = rng.randrange(4)
+                target, began = 3 - (await control.query(deadline_s=30)).shards[shard], trio.current_time()
+                await control.move(shard, target)
+                moving.append((began, trio.current_time()))
+
+        async def kills():
+            while not load.is_over:
+                leader = await old.leader(rng.choice((0, 1, 1, 2, 2)), 30)
+                await old.kill(leader)
+                await trio.sleep(0.5)
+                await old.start(leader)
+                await trio.sleep(1)
+
+        async with trio.open_nursery() as nursery:
+            for client in range(len(load.keys)):
+                nursery.start_soon(load.run, old, client)
+            while len({op.key for op in load.history.ops if op.result == "ok"}) < 2 * len(load.keys):
+                await trio.sleep(0.05)
+            nursery.start_soon(moves)
+            nursery.start_soon(kills)
+            began = trio.current_time()
+            await do("backup", file, "--dir", old.folder)
+            end, load.is_over = trio.current_time(), True
+        assert any(first < end and began < last for first, last in moving)
+        async with kv.lock("job", ttl=30) as lock:
+            highest = max(lock.token, *(op.now for op in load.history.ops))
+    await do("inspect", "verify", file)
+    async with ended(tmp_path / "new") as new:
+        await do("restore", file, "--dir", new.folder, "--shards", 7, "--groups", 3, "--replicas", 1)
+        assert (len(new.manifest.controllers), new.manifest.shards) == (3, 7)
+        rows = await all_of(new.folder)
+        assert {key: rows.pop(key)[0] for key in bulk} == bulk and len(rows) == 2 * len(load.keys)
+        load.check(rows, began, end)
+        await do("group", "remove", 1, "--dir", new.folder)
+        async with shardkv.connect(new.folder, deadline_s=30) as kv, kv.lock("job", ttl=30) as lock:
+            assert min(lock.token, *[await kv.put(key, b"") for key in rows]) > highest
+        await do("ctrl", "history", "--dir", new.folder)
+        await new.down()
+        await do("inspect", new.folder)
+
+
+async def folder_backup(tmp_path, keys=200):
+    async with shardkv.open(tmp_path / "notes") as kv:
+        await kv.put_many({f"k{number}": bytes(30_000) for number in range(keys)})
+        await do("backup", tmp_path / "b", "--folder", tmp_path / "notes")  # while it is open
+    return tmp_path / "b"
+
+
+async def test_a_restore_that_is_killed_goes_on_and_never_touches_a_cluster_in_use(tmp_path):
+    file = await folder_backup(tmp_path)
+    async with ended(tmp_path / "new") as new:
+        words = ["restore", file, "--dir", new.folder, "--ctrl-peers", 1, "--groups", 1, "--replicas", 1]
+        with subprocess.Popen([sys.executable, "-m", "shardkv", *map(str, words)]) as first:
+            log = new.folder / "server-1-0/log/data.mdb"
+            while first.poll() is None and not (log.exists() and log.stat().st_size > 1 << 20):
+                await trio.sleep(0.002)
+            first.kill()
+        begun = new.manifest.source
+        assert "restore was interrupted" in await do("up", "--detach", "--dir", new.folder, code=3)
+        assert begun.endswith(f":{(await do(*words, '--json'))['floor']}")
+        assert len(await all_of(new.folder)) == 200
+        assert "has a cluster already" in await do(*words, code=2)
+
+
+async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_come_back_if_asked_for(tmp_path):
+    file = await folder_backup(tmp_path, 5)
+    floor = (await do("restore", file, "--folder", tmp_path / "again", "--json"))["floor"]
+    async with ended(tmp_path / "a") as a, ended(tmp_path / "c") as c, ended(tmp_path / "d") as d:
+        await do("up", "--detach", "--dir", a.folder, "--from", tmp_path / "again", "--ctrl-peers=1", "--replicas=1")
+        assert (await do("put", "k1", "x", "--dir", a.folder, "--json"))["version"] > floor
+        assert str(number_for(floor)) in await do("ctrl", "query", "--dir", a.folder)
+        await do("token", "add", "shop", "--dir", a.folder)
+        await do("backup", tmp_path / "with-token", "--dir", a.folder)
+        assert "left out" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
+        await do("restore", tmp_path / "with-token", "--dir", d.folder, "--tokens")
+        assert ["shop" in await do("token", "list", "--dir", one.folder) for one in (c, d)] == [False, True]
+
+
+async def test_a_cluster_of_init_is_restored_once(tmp_path):
+    file, folder = await folder_backup(tmp_path, 20), tmp_path / "served"
+    at = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    await do("init", "--out", folder, "--ctrl", at[0], "--group", at[1], "--group", at[2])
+    with ExitStack() as stack:
+        for settings in folder.glob("server-*.toml"):
+            command = [sys.executable, "-m", "shardkv.tools.serve", "--new", settings]
+            stack.callback(stack.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
+        await do("restore", file, "--dir", folder, "--shards", 5, code=2)
+        await do("restore", file, "--dir", folder)
+        assert len(await all_of(folder)) == 20 and not read_manifest(folder).source
+        assert "nothing is overwritten" in await do("restore", file, "--dir", folder, code=2)
+
+
+async def test_only_exports_that_fit_together_are_imported_and_each_import_has_its_own_floor(tmp_path):
+
+    names = [f"server-{gid}-0" for gid in range(3)]
+    async with ProcessCluster(tmp_path / "old", **SMALL) as old, old.client() as kv:
+        highest = max([await kv.put(key, b"v") for key in "abcd"])
+        for moment in ("before", "after"):
+            for name in names:
+                await do("inspect", "export", old.folder / name, tmp_path / f"{moment}-{name}")
+            if moment == "before":
+                await old.controller_client().move(0, 3 - (await old.controller_client().query()).shards[0])
+
+    def imported(folder, *moments):
+        for moment, name in zip(moments, names, strict=False):
+            assert not restore_peer(tmp_path / f"{moment}-{name}", tmp_path / folder / name)["warning"]
+
+    for mix in range(1, 7):
+        with pytest.raises(CannotOpen, match="does not fit"):
+            imported(f"mix{mix}", *(("before", "after")[mix >> bit & 1] for bit in range(3)))
+    for folder in ("first", "second"):
+        await trio.to_thread.run_sync(partial(imported, folder, *["after"] * 3))
+        async with ended(tmp_path / folder) as new:
+            await new.up(Layout())
+            async with shardkv.connect(new.folder) as kv:
+                assert await kv.get("a") == (b"v", 1)
+                versions = [await kv.put(key, b"w") for key in "abcd"]
+            assert min(versions) > highest and not new.manifest.source
+            assert str(number_for(highest := max(versions))) in await do("ctrl", "history", "--dir", new.folder)
+            await new.down()
+    export_peer(tmp_path / "first" / names[1], tmp_path / "other-server-1-0")
+    with pytest.raises(CannotOpen, match="another cluster"):
+        imported("two", "after", "other")
+    assert not list((tmp_path / "two").glob("server-1-*"))

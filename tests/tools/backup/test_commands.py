@@ -1,0 +1,104 @@
+"""`shardkv backup`, `restore` and `inspect verify` with folders, and the floor of versions."""
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+import shardkv
+from shardkv.errors import Refused
+from shardkv.protocol import first_count
+from shardkv.tools.backup import folder as backup_folder
+from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
+from shardkv.tools.cli.main import cli
+
+
+def do(*words, code=0):
+    done = CliRunner().invoke(cli, [str(word) for word in words], catch_exceptions=False)
+    assert done.exit_code == code, done.output
+    return json.loads(done.stdout) if "--json" in words and not code else done.output
+
+
+@pytest.fixture
+def file(tmp_path):
+    """The backup of an open folder, which has gone on since."""
+    with shardkv.open_sync(tmp_path / "old") as kv:
+        kv.put_many({"": b"empty", "a": b"1", "large": bytes(1 << 20)})
+        kv.put("a", b"2")
+        kv.put("hour", b"x", ttl=3600)
+        kv.put("brief", b"x", ttl=0.001)
+    do("backup", tmp_path / "b", "--folder", tmp_path / "old")
+    return tmp_path / "b"
+
+
+def test_a_folder_comes_back_twice_and_gives_out_no_version_again(file, tmp_path):
+    assert "fine" in do("inspect", "verify", file)
+    highest = 1000
+    for name in ("first", "second"):
+        floor = do("restore", file, "--folder", tmp_path / name, "--json")["floor"]
+        do("inspect", "verify", tmp_path / name)
+        with shardkv.open_sync(tmp_path / name) as kv:
+            assert [row.key for row in kv.scan()] == [b"", b"a", b"hour", b"large"]
+            assert kv.get("a") == (b"2", 2) and 3000 < kv.ttl("hour") < 3600
+            assert next(kv.watch(prefix="a", after="0:5")).reset
+            with kv.lock("job", ttl=30) as lock:
+                assert highest < floor < kv.put("a", b"3", 2) <= lock.token < 1 << 53
+                highest = lock.token
+    assert do("restore", file, "--folder", tmp_path / "third", "--above", 1 << 52, "--json")["floor"] == 1 << 52
+
+
+@pytest.mark.parametrize("where", ["--folder", "--dir"])
+def test_a_damaged_backup_is_refused_before_anything_is_made(file, tmp_path, where):
+    data = file.read_bytes()
+    for damaged in (data[:-1], data[:-200] + b"?" + data[-199:]):
+        file.write_bytes(damaged)
+        assert "Nothing was restored" in do("restore", file, where, tmp_path / "new", code=2)
+        do("inspect", "verify", file, code=1)
+    file.write_text("notes")
+    assert "not a backup" in do("restore", file, where, tmp_path / "new", code=2)
+    do("inspect", "verify", file, code=3)
+    do("restore", tmp_path / "none", where, tmp_path / "new", code=2)
+    assert not (tmp_path / "new").exists()
+
+
+def test_nothing_is_overwritten(file, tmp_path):
+    before = {path: path.read_bytes() for path in (file, tmp_path / "old/state/data.mdb")}
+    for path in before:
+        do("backup", path, "--folder", tmp_path / "old", code=2)
+    for place in (tmp_path / "old", tmp_path, file):
+        do("restore", file, "--folder", place, code=2)
+    do("restore", file, "--dir", tmp_path / "old", code=2)
+    do("backup", tmp_path / "other", "--folder", tmp_path / "none", code=2)
+    do("restore", file, "--folder", tmp_path / "new", "--shards", 3, code=2)
+    do("restore", file, "--dir", tmp_path / "new", "--groups", 0, code=2)
+    assert {path: path.read_bytes() for path in before} == before
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["b", "old"]
+
+
+def test_an_interrupted_restore_leaves_no_store_and_can_be_repeated(file, tmp_path, monkeypatch):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(backup_folder, "_some", interrupt)
+        do("restore", file, "--folder", tmp_path / "new", code=1)
+    with pytest.raises(Refused):
+        shardkv.open_sync(tmp_path / "new")
+    do("restore", file, "--folder", tmp_path / "new")
+    assert [path.name for path in (tmp_path / "new").iterdir()] == ["state"]
+
+
+@pytest.mark.parametrize("num", [0, 1, MARGIN - 1, MARGIN, 5000])
+def test_the_floor_is_above_what_the_original_and_earlier_restores_reach(num):
+    now = SINCE_MS + 10**9
+    floor = floor_for(num, 7, now)
+    assert floor > first_count(num + MARGIN)
+    assert floor_for(num, 7, now + 1000) >= floor + 10**6
+    assert first_count(number_for(floor) + 1) - floor >= 1 << 40
+    assert floor_for(0, floor + 5, now) > first_count(number_for(floor) + MARGIN)  # a restored folder has no number
+
+
+def test_there_is_no_floor_without_a_clock_or_without_room():
+    for wall_ms, above in ((0, 0), (SINCE_MS, (1 << 63) - 1)):
+        with pytest.raises(Refused):
+            floor_for(1, 0, wall_ms, above)

@@ -1,0 +1,41 @@
+"""The floor of versions for a cluster or a folder that is made from an old copy.
+
+The original has gone on since the copy was made, and the copy may have been restored before. Neither can be asked. But:
+
+* A shard's numbers stay below `first_count` of the next configuration. So the floor skips `MARGIN` configurations or more.
+* No shard makes a million changes a second. So the floor adds the time in microseconds, and a later restore is above all
+  that an earlier one has counted since.
+
+The new cluster's configurations begin at `number_for(floor)`, so the first point holds there, too.
+"""
+
+from __future__ import annotations
+
+from shardkv.config import MAX_NUM
+from shardkv.errors import Refused
+from shardkv.protocol import first_count
+
+MARGIN = 250
+"""A rebuild and a recovery skip 100 numbers each."""
+SINCE_MS = 1_735_689_600_000
+"""2025 began then. Microseconds since 1970 would use up a fifth of the 53 bits that JSON's readers keep exactly."""
+
+_BLOCK = first_count(3) - first_count(2)
+
+
+def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
+    """The floor for a copy that was made at configuration `num`, and whose shards had at most so many `changes`. It is at
+    least `above`. Raises `Refused`."""
+    if wall_ms < SINCE_MS:
+        raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
+    # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
+    base = (max(num, number_for(changes)) // MARGIN + 2) * MARGIN
+    floor = max(first_count(base) + (wall_ms - SINCE_MS) * 1000, above)
+    if number_for(floor) > MAX_NUM - MARGIN:
+        raise Refused(f"versions above {floor} leave no room for changes of the configuration")
+    return floor
+
+
+def number_for(count: int) -> int:
+    """The lowest number of a configuration under which a shard with this count has room for 2^40 more changes."""
+    return count // _BLOCK + 1

@@ -1,0 +1,98 @@
+"""The backup of a folder of `shardkv.open`, and a new folder from any backup."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+from shardkv.embedded import STAMP, STATE, is_store
+from shardkv.errors import Refused
+from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
+from shardkv.machine.versioned import Contents
+from shardkv.peer.replica import wall_ms
+from shardkv.raftlog.storage import mark_level
+from shardkv.raftlog.types import OPERATIONS_LEVEL
+from shardkv.store.directory import locked_directory, make_directory, sync_directory
+from shardkv.store.engine import CannotOpen, WriteTxn
+from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.stamp import check_stamp, read_stamp
+from shardkv.tools.backup.file import NewBackup, Progress, Totals, quiet
+from shardkv.tools.backup.source import OldShards
+from shardkv.tools.backup.take import write_folder
+
+UNFINISHED = "state.restoring"
+"""The database while it is filled. `shardkv.open` refuses a folder that has only this."""
+BATCH_BYTES = 8 << 20
+ROW_BYTES = 256
+"""What a row counts for a batch, beside its own bytes."""
+
+
+def back_up_folder(folder: Path, file: Path, progress: Progress = quiet) -> Totals:
+    """Write a folder to the new `file`. A program may have the folder open. Raises `Refused`, `StoreError`, and as
+    `NewBackup`."""
+    if not is_store(folder):
+        raise Refused(f"{folder} is not a folder that shardkv.open has made")
+    state = folder / STATE
+    with NewBackup(file) as new:
+        with closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()))) as engine, engine.read() as view:
+            check_stamp(STAMP, read_stamp(view, str(state)), str(state))
+            write_folder(view, new.stream, wall_ms(), progress)
+        return new.finish(progress)
+
+
+def must_be_empty(folder: Path) -> None:
+    """Raise `Refused` unless a restore may make a store here."""
+    if not folder.exists():
+        return
+    if not folder.is_dir():
+        raise Refused(f"{folder} is a file: give the name of a new folder")
+    ours = {UNFINISHED, UNFINISHED + TEMPORARY_SUFFIX, "lost+found"}
+    if others := sorted(path.name for path in folder.iterdir() if path.name not in ours and path.name[0] != "."):
+        raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
+
+
+def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress = quiet) -> None:
+    """Make a store with the keys of shard 0. After a crash there is none, and this can be repeated. Raises `Refused`,
+    `StoreError`, `OSError`."""
+    make_directory(folder)
+    path, tables = folder / UNFINISHED, kvsrv_tables(KvMachine())
+    with locked_directory(folder):
+        must_be_empty(folder)
+    # `create` takes the same lock, and `open` one that shows whether another restore is at work.
+    if path.exists():
+        with closing(LmdbEngine.open(path, tables, STAMP)):
+            shutil.rmtree(path)
+    LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=OPERATIONS_LEVEL))
+    with closing(LmdbEngine.open(path, tables, STAMP)) as engine:
+        _fill(engine, keys, floor, progress)
+        path.rename(folder / STATE)
+    sync_directory(folder)
+
+
+def _fill(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progress) -> None:
+    machine, summary = KvMachine(), keys.summary(0)
+    record = machine.missing()._replace(changes=floor, removed=floor, floor=floor, time_ms=summary.time_ms)
+    contents, rows = Contents(0, record), keys.rows(0, b"")
+    more = True
+    while more:
+        before = contents.size
+        with engine.write() as txn:
+            more = _some(txn, contents, rows)
+            machine.put_record(txn, 0, contents.record())
+        progress("writing", contents.size - before)
+    if (contents.rows, contents.record().digest) != (summary.rows, summary.hash):
+        raise CannotOpen("the keys have changed in their temporary file: run the command again")
+
+
+def _some(txn: WriteTxn, contents: Contents, rows: Iterator[tuple[bytes, bytes]]) -> bool:
+    """False if there are no more rows."""
+    size = 0
+    for key, row in rows:
+        contents.replace(txn, key, None, row)
+        size += len(key) + len(row) + ROW_BYTES
+        if size >= BATCH_BYTES:
+            return True
+    return False

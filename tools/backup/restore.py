@@ -1,0 +1,149 @@
+"""Give a new cluster its shards and its first configuration, from outside. All calls need the cluster's secret.
+
+The shards are installed first, under the number of that configuration. Clients find nothing until it is in force, so they
+see all keys or none.
+
+**The rule**: everything here can be repeated, with the same keys and the same floor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+
+import trio
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import PastConfig, Repair
+from shardkv.ctrler.config_store import (
+    CURRENT,
+    NEXT,
+    Change,
+    config_key,
+    pack_change,
+    pack_config,
+    pack_past,
+)
+from shardkv.ctrler.controller import Controller, server_names
+from shardkv.ctrler.moves import ChangeOver, Move, Mover, MoveStep, ShardGroup, UnexpectedReply
+from shardkv.ctrler.repairs import Repairs
+from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
+from shardkv.protocol import MAX_PAGE_BYTES
+from shardkv.raftlog.types import LEVEL
+
+RESTORED = "restore"
+"""The kind of its `Repair`."""
+LOOK_S = 0.05
+AT_ONCE = 8
+"""How many shards are copied at the same time. Each takes about 6 MB of memory."""
+
+Groups = Mapping[int, Sequence[str]]
+"""The addresses of groups, by gid."""
+
+
+def first_config(shards: int, groups: Groups, num: int) -> ShardConfig:
+    """The configuration in which these groups share the shards."""
+    names = {gid: server_names(gid, len(addresses)) for gid, addresses in groups.items()}
+    return replace(ShardConfig.initial(shards).join(names), num=num)
+
+
+class Installer:
+    """Installs the shards of a first configuration. It is the `StoredChange` of its own `Mover`: nobody else knows of
+    this change, so nobody ends or cancels it. A step may take `deadline_s`."""
+
+    def __init__(
+        self, config: ShardConfig, level: int = LEVEL, deadline_s: float = inf, page_bytes: int = MAX_PAGE_BYTES
+    ) -> None:
+        self._config = config
+        self._deadline_s = deadline_s
+        self._steps: dict[int, MoveStep] = {}
+        self._mover = Mover(Change(config), self, self._note, trio.current_time, page_bytes, level)
+
+    async def install(self, shard: int, source: ShardGroup, target: ShardGroup) -> None:
+        """One shard. Raises `Unavailable`, and `Refused` if the target has another past."""
+        try:
+            await self._mover.move(Move(shard, source, target))
+        except (ChangeOver, UnexpectedReply) as error:
+            raise Refused(f"group {target.gid} is not new: {error}") from error
+
+    async def install_all(self, source: ShardGroup, targets: Mapping[int, ShardGroup]) -> None:
+        """All shards, some at a time. Raises as `install`."""
+        waiting = enumerate(self._config.shards)
+
+        async def work() -> None:
+            for shard, gid in waiting:
+                await self.install(shard, source, targets[gid])
+
+        try:
+            async with trio.open_nursery() as nursery:
+                for _ in range(AT_ONCE):
+                    nursery.start_soon(work)
+        except* (Refused, Unavailable) as errors:
+            raise leaves(errors)[0] from None
+
+    def _note(self, step: MoveStep | None, shard: int) -> None:
+        if step is None:
+            self._steps.pop(shard, None)
+        else:
+            self._steps[shard] = step
+
+    async def check(self, group: ShardGroup) -> None:
+        """See `StoredChange`. Raises `Unavailable` at the deadline."""
+        for step in self._steps.values():
+            if step.trouble:
+                raise Unavailable(step.trouble)
+            if trio.current_time() - step.since > self._deadline_s:
+                raise Unavailable(
+                    f"group {step.gid} has not taken shard {step.shard} in {self._deadline_s:g} s (step: {step.step})"
+                )
+
+    async def record_install(self, shard: int) -> None:
+        """Nothing to record: the change can be repeated."""
+
+    async def target_is_silent(self, shard: int) -> None:
+        """Wait for it."""
+
+
+async def publish(controller: Controller, config: ShardConfig, groups: Groups, wall_ms: Callable[[], int]) -> None:
+    """Put a first configuration in force whose shards are installed. Raises `Refused` if there is another one."""
+    for gid, addresses in groups.items():
+        if set(addresses) != set((await controller.addresses(gid)).values()):  # its peers know their names better
+            await controller.report(gid, dict(zip(config.groups[gid], addresses, strict=True)))
+
+    def make(current: ShardConfig) -> ShardConfig:
+        if current.num:
+            raise Refused(f"the cluster has got configuration {current.num} meanwhile: it is not new any more")
+        return config
+
+    await _jump(controller, config.num, make, "restored from a copy of the keys", wall_ms)
+
+
+async def skip_to(controller: Controller, num: int, wall_ms: Callable[[], int]) -> None:
+    """Give the configuration at least this number, and change nothing else. Waits for a change that runs."""
+    await _jump(controller, num, lambda current: replace(current, num=num), "imported from exports", wall_ms)
+
+
+async def _jump(
+    controller: Controller, num: int, make: Callable[[ShardConfig], ShardConfig], text: str, wall_ms: Callable[[], int]
+) -> None:
+    """Make a repair that moves nothing (`shardkv.ctrler.repairs`), and put it in force. The cluster's controllers would
+    finish it, too, but only when they next look."""
+    store = controller.store
+    while (state := await controller.read_state()).current.num < num:
+        change = state.running
+        with suppress(VersionMismatch, NoKey, Maybe):
+            if change is None:
+                change = Change(make(state.current), time_ms=wall_ms())
+                repair = Repair(RESTORED, state.current.num, num, (), text)
+                await controller.change_repairs(partial(Repairs.with_repair, repair=repair))
+                await store.put(NEXT, pack_change(change), state.next_version)
+            elif change.config.num == num and not change.cancelled:
+                past = PastConfig(change.config, b"", change.time_ms, wall_ms())
+                with suppress(VersionMismatch):
+                    await store.put(config_key(num), pack_past(past), 0)
+                await store.put(CURRENT, pack_config((await controller.past(num)).config), state.current_version)
+            else:
+                await trio.sleep(LOOK_S)

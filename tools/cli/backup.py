@@ -1,0 +1,227 @@
+"""`shardkv backup` and `shardkv restore`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from shardkv.tools.cli.common import dir_option, json_option, place_options, put_out, run, seeds_of, tell, told_to_end
+from shardkv.tools.failure import USAGE, fail, warn
+
+if TYPE_CHECKING:
+    from shardkv.tools.backup.file import Progress, Totals
+    from shardkv.tools.backup.spool import Spool
+    from shardkv.tools.cluster.settings import Manifest
+
+SHOW_S = 0.2
+SHAPE = ("ctrl_peers", "groups", "replicas", "shards")
+USUAL_SHAPE = (3, 2, 3, 12)
+
+FILE = click.argument("file", type=click.Path(path_type=Path, dir_okay=False), metavar="FILE")
+DEADLINE = click.option(
+    "--deadline",
+    type=click.FloatRange(min=0, min_open=True, max=1e6),
+    default=60,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long a shard may get no further.",
+)
+FOLDER = click.Path(path_type=Path, file_okay=False)
+
+
+@contextmanager
+def counter() -> Iterator[Progress]:
+    """Shows the step and its bytes in one line, if standard error is a terminal."""
+    done: dict[str, int] = {}
+    shown_at, shows = 0.0, sys.stderr.isatty()
+
+    def progress(step: str, size: int) -> None:
+        nonlocal shown_at
+        done[step] = done.get(step, 0) + size
+        if shows and time.monotonic() >= shown_at + SHOW_S:
+            shown_at = time.monotonic()
+            click.echo(f"\r\x1b[K  {step}: {done[step] / 1e6:,.0f} MB\r", err=True, nl=False, color=True)
+
+    try:
+        yield progress
+    finally:
+        if shown_at:
+            click.echo("\r\x1b[K", err=True, nl=False, color=True)
+
+
+def _given(*options: str) -> list[str]:
+    """Those of these options that are on the command line."""
+    context = click.get_current_context()
+    names = {one.name: one.opts[0] for one in context.command.params}
+    return [
+        names[one] for one in options if context.get_parameter_source(one) is click.core.ParameterSource.COMMANDLINE
+    ]
+
+
+@click.command()
+@FILE
+@click.option("--folder", "store", type=FOLDER, metavar="FOLDER", help="A folder of `shardkv.open`, not a cluster.")
+@DEADLINE
+@place_options
+@json_option
+def backup(file: Path, store: Path | None, deadline: float, folder: Path, connect: str | None, as_json: bool) -> None:
+    """Save all keys of a running cluster, or of a folder, to the new FILE. Clients go on meanwhile.
+
+    Each shard is saved as of one moment after the start; different shards have different moments. FILE gets its name only
+    after it was read back, and only you may read it. It needs a token with the role admin.
+
+    \b
+    Examples: shardkv backup monday.backup
+              shardkv backup notes.backup --folder notes
+    --json: file keys shards bytes.
+    """
+    from shardkv.tools.backup.folder import back_up_folder
+    from shardkv.tools.cluster.backups import back_up
+
+    told_to_end()
+    with counter() as progress:
+        if store is None:
+            cluster, token, controllers = seeds_of(folder, connect)
+            totals = run(lambda: back_up(cluster, token, controllers, file, deadline, progress))
+        elif others := _given("folder", "connect"):
+            fail(f"--folder and {others[0]}: give only one of them", USAGE)
+        else:
+            totals = back_up_folder(store, file, progress)
+    if as_json:
+        put_out({"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes})
+    else:
+        click.echo(f"{file}: {described(totals)}, verified")
+
+
+def described(totals: Totals) -> str:
+    """What is in a backup, for people."""
+    from shardkv.tools.inspect.words import counted
+
+    header = totals.header
+    what = f"in {counted(header.shards, 'shard')}" if header.cluster else "of a folder"
+    when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(header.began_ms / 1000, 1e11)))
+    return f"{counted(totals.keys, 'key')} {what}, begun at {when}, {totals.file_bytes:,} bytes"
+
+
+@click.command()
+@FILE
+@click.option("--ctrl-peers", type=int, help="Controller peers.  [default: as in the backup]")
+@click.option("--groups", type=int, help="Shard groups.  [default: as in the backup]")
+@click.option("--replicas", type=int, help="Peers of each shard group.  [default: as in the backup]")
+@click.option("--shards", type=click.IntRange(1, 1 << 14), help="Shards.  [default: as in the backup]")
+@click.option("--folder", "store", type=FOLDER, metavar="FOLDER", help="Make a folder for `shardkv.open`, no cluster.")
+@click.option("--tokens", is_flag=True, help="Also restore the tokens of `token add`, even those withdrawn since.")
+@click.option(
+    "--above",
+    type=click.IntRange(0, 1 << 62),
+    default=0,
+    metavar="N",
+    help="Give out only versions and lock tokens above N, the highest that you know of. Seldom needed.",
+)
+@DEADLINE
+@dir_option
+@json_option
+def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: bool, **options: Any) -> None:
+    """Make a new cluster, or a folder, with the keys of the backup FILE. Nothing is overwritten.
+
+    If --dir has no cluster, one is made on this machine and started, as by `up --detach`. If it is from `shardkv init`, its
+    peers must run, and no group may have joined. If the command is interrupted, run it again.
+
+    The keys keep their versions. The next write of each gets one above the floor, which is far above all earlier ones.
+
+    \b
+    Examples: shardkv restore monday.backup --dir restored
+              shardkv restore monday.backup --dir larger --groups 4 --shards 64
+              shardkv restore monday.backup --folder notes
+    --json: keys shards floor.
+    """
+    told_to_end()
+    with counter() as progress:
+        if store is None:
+            keys, floor = _into_cluster(file, folder, above, options, progress)
+        elif others := _given("folder", "tokens", *SHAPE):
+            fail(f"{others[0]} is for a cluster, and --folder makes none", USAGE)
+        else:
+            keys, floor = _into_folder(file, store, above, progress)
+    if as_json:
+        put_out({"keys": keys.totals.keys, "shards": keys.shards, "floor": floor})
+    else:
+        click.echo(f"{store or folder}: restored from {described(keys.totals)}; new versions are above {floor}")
+    if floor >= 1 << 53:
+        warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
+    if store is None and not options["tokens"] and keys.totals.header.tokens:
+        warn("the backup's tokens were left out: make new ones with `shardkv token add`")
+
+
+def _read(file: Path, shards: int | None, progress: Progress) -> Spool:
+    """All keys of the backup, checked. By default they are in as many shards as they were."""
+    from shardkv.peer.replica import wall_ms
+    from shardkv.store.engine import FormatMismatch
+    from shardkv.tools.backup.file import open_backup
+    from shardkv.tools.backup.frames import BadFile
+    from shardkv.tools.backup.spool import Spool
+
+    try:
+        with open_backup(file, progress) as reader:
+            return Spool(reader, shards or (reader.header.shards if reader.header.cluster else USUAL_SHAPE[3]), wall_ms)
+    except (BadFile, FormatMismatch) as error:
+        fail(f"{error}. Nothing was restored", USAGE)
+    except FileNotFoundError:
+        fail(f"{file}: there is no such file", USAGE)
+
+
+def _into_folder(file: Path, store: Path, above: int, progress: Progress) -> tuple[Spool, int]:
+    from shardkv.peer.replica import wall_ms
+    from shardkv.tools.backup.floor import floor_for
+    from shardkv.tools.backup.folder import must_be_empty, restore_folder
+
+    must_be_empty(store)
+    with closing(_read(file, 1, progress)) as keys:
+        floor = floor_for(keys.totals.header.num, keys.totals.changes, wall_ms(), above)
+        restore_folder(keys, store, floor, progress)
+    return keys, floor
+
+
+def _into_cluster(
+    file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
+) -> tuple[Spool, int]:
+    from shardkv.tools.cluster.backups import Restore, restore_served
+    from shardkv.tools.cluster.local import Layout, LocalCluster
+    from shardkv.tools.cluster.settings import read_manifest
+
+    shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
+    Layout(**shape)  # wrong numbers are refused before the file is read
+    cluster, manifest, deadline_s = LocalCluster(folder, tell), read_manifest(folder), options["deadline"]
+    if manifest is not None:
+        _check_cluster(folder, manifest, options)
+    with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
+        source = Restore(
+            keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress
+        )
+        if manifest is not None and not manifest.local:
+            run(lambda: restore_served(cluster, source, deadline_s))
+        else:
+            sizes = (size or usual for size, usual in zip(keys.totals.header.shape, USUAL_SHAPE, strict=False))
+            shape = dict(zip(SHAPE, sizes, strict=False)) | shape
+            report = run(lambda: cluster.up(Layout(**shape, shards=keys.shards, source=source)))
+            for text in report.troubles.values():
+                warn(text)
+    return keys, source.floor
+
+
+def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) -> None:
+    """Refuse a cluster that is in use, or that does not have the shape which was asked for."""
+    from shardkv.tools.cluster.old_keys import RESTORE
+
+    if manifest.local and not manifest.source.startswith(RESTORE):
+        fail(f"{folder} has a cluster already, and a restore makes a new one: give another --dir", USAGE)
+    sizes = [len(group.addresses) for gid, group in manifest.groups.items() if gid]
+    for name, there in zip(SHAPE, (len(manifest.controllers), len(sizes), max(sizes), manifest.shards), strict=True):
+        if options[name] not in (None, there):
+            fail(f"{_given(name)[0]} {options[name]}: the cluster in {folder} was made with {there}", USAGE)

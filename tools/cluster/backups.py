@@ -1,0 +1,150 @@
+"""`shardkv backup` and `shardkv restore` for clusters of real processes. `shardkv.tools.backup` has the parts.
+
+While a restore is unfinished, `cluster.toml` names the backup and the floor. So the next attempt goes on with the same
+ones, and `up` does not make a first configuration of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from random import SystemRandom
+
+import trio
+
+from shardkv.client.api import make_client
+from shardkv.client.group_caller import GroupCaller
+from shardkv.errors import Refused
+from shardkv.peer.replica import wall_ms
+from shardkv.places import SECRET_FILE
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.types import OPERATIONS_LEVEL
+from shardkv.replies import OK_FIELDS, controllers_in, decode_reply, level_in, reason_of, statuses_of
+from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
+from shardkv.tools.backup.floor import floor_for, number_for
+from shardkv.tools.backup.restore import Groups, Installer, first_config, publish
+from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
+from shardkv.tools.cluster.local import ClusterError, LocalCluster, WrongCall
+from shardkv.tools.cluster.old_keys import RESTORE, outside_controller
+from shardkv.tools.cluster.peer_calls import controller_client, network
+from shardkv.tools.cluster.settings import Manifest, write_manifest
+
+
+async def back_up(
+    cluster: bytes,
+    token: Token | None,
+    controllers: Sequence[str],
+    file: Path,
+    deadline_s: float = DEADLINE_S,
+    progress: Progress = quiet,
+) -> Totals:
+    """Write a running cluster to the new `file`. Raises `Unavailable`, `Refused`, and as `NewBackup`; then there is no
+    file."""
+    with NewBackup(file) as new:
+        async with network(cluster, token) as rpc:
+            header = await _header(rpc, controllers, deadline_s)
+            router = make_client(rpc, controllers, SystemRandom())._router
+            await ClusterBackup(router, wall_ms, deadline_s=deadline_s, progress=progress).write(new.stream, header)
+        return new.finish(progress)
+
+
+async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float) -> Header:
+    began_ms, client = wall_ms(), controller_client(rpc, controllers)
+    routing = await client.routing(deadline_s=deadline_s)
+    config = routing.next or routing.current
+    if not routing.current.groups:
+        raise Refused("there is nothing to back up: no group has joined the cluster")
+    tokens = await client.tokens(deadline_s=deadline_s)
+    info = await GroupCaller(rpc, 0, controllers, rng=SystemRandom()).call(Method.PEER_INFO, [], deadline_s=deadline_s)
+    groups = config.groups or routing.current.groups
+    shape = len(controllers_in(info)), len(groups), max(map(len, groups.values()))
+    return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens)
+
+
+class Restore:
+    """The keys of a backup, as the `source` of a `Layout`. `manifest` is that of the cluster, if it exists. With
+    `tokens`, the cluster gets those of the backup. Raises `Refused` and `WrongCall`."""
+
+    def __init__(
+        self,
+        keys: Spool,
+        manifest: Manifest | None,
+        *,
+        above: int = 0,
+        tokens: bool = False,
+        deadline_s: float = DEADLINE_S,
+        progress: Progress = quiet,
+    ) -> None:
+        totals = keys.totals
+        name = f"{RESTORE}{totals.digest.hex()}:"
+        begun = "" if manifest is None or not manifest.source.startswith(name) else manifest.source.removeprefix(name)
+        self.floor = int(begun) if begun.isdecimal() else floor_for(totals.header.num, totals.changes, wall_ms(), above)
+        if self.floor < above:
+            raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
+        self.shards = keys.shards
+        self.hash = f"{name}{self.floor}"
+        self._source = ShardSource(keys, self.floor, lambda size: progress("writing", size))
+        self._grants = totals.header.tokens if tokens else ()
+        self._deadline_s = deadline_s
+
+    async def fill(
+        self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
+    ) -> None:
+        """See `Source`. Raises `Unavailable` and `Refused`."""
+        _need_level(level)
+        config = first_config(self.shards, groups, number_for(self.floor))
+        client = controller_client(rpc, manifest.controllers)
+        if (await client.query(deadline_s=self._deadline_s)).num < config.num:
+            targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
+            await Installer(config, level, self._deadline_s).install_all(self._source, targets)
+        controller = outside_controller(rpc, manifest)
+        with trio.move_on_after(self._deadline_s):
+            if self._grants:
+                await controller.change_tokens(lambda has: has.update({one.name: one for one in self._grants} | has))
+            await publish(controller, config, groups, wall_ms)
+            return
+        raise ClusterError(f"the controllers have not taken the configuration in {self._deadline_s:g} s")
+
+
+def _need_level(level: int) -> None:
+    if level < OPERATIONS_LEVEL:
+        raise Refused(f"a restore needs level {OPERATIONS_LEVEL}, and the cluster is at {level}: run `shardkv upgrade`")
+
+
+async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: float = DEADLINE_S) -> None:
+    """Restore into a cluster of `shardkv init`, whose peers run and which no group has joined. Raises `WrongCall`,
+    `Refused`, `Unavailable`."""
+    with cluster.locked(there=True):
+        manifest = cluster.manifest
+        if manifest.secret is None:
+            raise WrongCall(f"{cluster.folder / SECRET_FILE} is missing: restore where `shardkv init` has written it")
+        groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
+        async with network(manifest.cluster, manifest.secret) as rpc:
+            controllers = GroupCaller(rpc, 0, manifest.controllers, rng=SystemRandom())
+            level = level_in(await controllers.call(Method.PEER_INFO, [], deadline_s=deadline_s))
+            _need_level(level)
+            if manifest.source != restore.hash:
+                await _must_be_new(rpc, manifest, groups, deadline_s)
+                write_manifest(cluster.folder, replace(manifest, source=restore.hash))
+            await restore.fill(rpc, manifest, groups, level, cluster.tell)
+        write_manifest(cluster.folder, replace(manifest, source=""))
+
+
+async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: Groups, deadline_s: float) -> None:
+    routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=deadline_s)
+    if routing.current.num or routing.next is not None:
+        raise WrongCall("a group has joined this cluster, and a restore is for a new one: nothing is overwritten")
+    for gid, addresses in groups.items():
+        body = await GroupCaller(rpc, gid, addresses, rng=SystemRandom()).call(Method.STATUS, [], deadline_s=deadline_s)
+        reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+        if reply.code is not Code.OK:
+            raise Refused(f"group {gid}: {reason_of(reply)}")
+        if len(rows := statuses_of(reply)) != manifest.shards:
+            raise WrongCall(f"group {gid} has {len(rows)} shards, and cluster.toml says {manifest.shards}")
+        if any(row.num for row in rows):
+            raise WrongCall(f"group {gid} has had shards, and a restore is for a new cluster: nothing is overwritten")

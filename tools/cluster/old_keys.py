@@ -1,0 +1,108 @@
+"""A cluster that begins with old keys: those of a folder, of a backup, or of exports. `Manifest.source` says what is left
+to do.
+
+A cluster from exports has its keys already. Its first `up` gives the groups a floor (`shardkv.tools.backup.floor`) before it
+starts the controllers, so no client can write earlier. Then the configuration skips to a number that fits the floor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from random import SystemRandom
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.tools.cluster.settings import Manifest
+
+if TYPE_CHECKING:
+    from shardkv.ctrler.controller import Controller
+
+RESTORE, IMPORT = "restore:", "import:"
+"""How `Manifest.source` begins. That of a folder is only a hash."""
+
+
+class Source(Protocol):
+    """The keys for a new cluster with `shards` shards. `hash` is for `Manifest.source`."""
+
+    shards: int
+    hash: str
+
+    async def fill(
+        self,
+        rpc: RpcClient,
+        manifest: Manifest,
+        groups: Mapping[int, Sequence[str]],
+        level: int,
+        tell: Callable[[str], None],
+    ) -> None:
+        """Install the shards in these groups, which are at `level`. `rpc` has the cluster's secret. May be repeated."""
+        ...
+
+
+class Imported(NamedTuple):
+    """Exports that wait for their floor: the id of their cluster in hex, and the last configuration that they know of."""
+
+    cluster: str
+    num: int
+
+    @property
+    def source(self) -> str:
+        """For `Manifest.source`."""
+        return f"{IMPORT}{self.cluster}:{self.num}"
+
+
+def imported(manifest: Manifest) -> Imported | None:
+    """None unless the cluster is from exports, and has no floor yet."""
+    cluster, _, num = manifest.source.removeprefix(IMPORT).partition(":")
+    return Imported(cluster, int(num)) if manifest.source.startswith(IMPORT) and num.isdecimal() else None
+
+
+def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
+    """A controller in this process, on the records of the cluster's controllers. It needs the secret, and waits for ever."""
+    from shardkv.client.api import make_group_client
+    from shardkv.ctrler.config_store import RemoteStore
+    from shardkv.ctrler.controller import Controller
+    from shardkv.ctrler.service import group_clients
+    from shardkv.peer.replica import wall_ms
+
+    rng = SystemRandom()
+    return Controller(
+        RemoteStore(make_group_client(rpc, manifest.controllers, rng)),
+        group_clients(rpc),
+        nonce=rng.randbytes(12),
+        shards=manifest.shards,
+        wall_ms=wall_ms,
+        cluster=manifest.cluster,
+    )
+
+
+async def raise_floors(rpc: RpcClient, manifest: Manifest, num: int) -> int:
+    """Give the running groups the floor for exports of configuration `num`, and return it. Waits for ever. Raises
+    `Refused`."""
+    from shardkv.client.group_caller import GroupCaller
+    from shardkv.ctrler.upgrade import GROUP_S, raise_group
+    from shardkv.errors import Refused
+    from shardkv.peer.replica import wall_ms
+    from shardkv.protocol import Code, RaiseFloor, encode_command
+    from shardkv.raftlog.types import OPERATIONS_LEVEL
+    from shardkv.replies import decode_reply, reason_of
+    from shardkv.tools.backup.floor import floor_for
+
+    floor = floor_for(num, 0, wall_ms())
+    for gid, spec in manifest.groups.items():
+        if gid and spec.active:
+            group = GroupCaller(rpc, gid, spec.addresses, rng=SystemRandom())
+            await raise_group(group, OPERATIONS_LEVEL, GROUP_S)  # it may be behind its controllers
+            reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
+            if reply.code is not Code.OK:
+                raise Refused(f"group {gid} does not take its floor of versions: {reason_of(reply)}")
+    return floor
+
+
+async def fit_number(rpc: RpcClient, manifest: Manifest, floor: int) -> None:
+    """Let the configuration skip to a number that fits the floor. Waits for ever."""
+    from shardkv.peer.replica import wall_ms
+    from shardkv.tools.backup.floor import number_for
+    from shardkv.tools.backup.restore import skip_to
+
+    await skip_to(outside_controller(rpc, manifest), number_for(floor), wall_ms)
