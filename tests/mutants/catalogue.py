@@ -7,6 +7,7 @@ and rights, and `CONTROLLERS` those of shards on the move and of the controllers
 
 from __future__ import annotations
 
+from tests.mutants.backup_bugs import BACKUPS
 from tests.mutants.planting import Edit, Mutant
 from tests.mutants.raft_bugs import RAFT
 
@@ -585,4 +586,4 @@ CLIENTS = (
     ),
 )
 
-MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in (*RAFT, *MACHINES, *CONTROLLERS, *CLIENTS)}
+MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in (*RAFT, *MACHINES, *CONTROLLERS, *CLIENTS, *BACKUPS)}

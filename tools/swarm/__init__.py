@@ -12,6 +12,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     downtime    another one: clocks are corrected, and a group is down or suspended
     outage      three more: controllers are gone, or a shard has forgotten sessions
     rebuilding  the very last one: the controllers are lost and rebuilt, and the old ones come back
+    backups     an operator makes backups during the faults, and restores one at the end
     campaign    plays many seeds
     story       shows one seed to people
 """

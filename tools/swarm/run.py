@@ -37,6 +37,7 @@ from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE, SimHost
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate, sub_rng
+from shardkv.tools.swarm.backups import Backups, has_backups
 from shardkv.tools.swarm.changes import Changer
 from shardkv.tools.swarm.clients import Liar, SwarmClient, crowd, key_name, value_of
 from shardkv.tools.swarm.downtime import Downtime, drawn
@@ -181,6 +182,7 @@ class Run:
             self.cluster, world.rng("recipes"), self.shape.deadline_s, clocks_agree, self.shape.floods
         )
         self.upgrade = Upgrade(self.cluster, self.nemesis)
+        self.backups: Backups | None = None
         self.verdict = Verdict()
         self._awaited = "the cluster is set up"
         if story is not None:
@@ -230,6 +232,7 @@ class Run:
                 await self._drill()
                 await self._downtime()
                 await self._outages()
+                await self._restores()
                 await self._rebuild()
                 self._check_end()
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
@@ -270,6 +273,9 @@ class Run:
                 nursery.start_soon(self.recipes.run)
             if self.shape.upgrade:
                 nursery.start_soon(self.upgrade.during_faults, self.world.rng("upgrade"), SAFETY_S)
+            if has_backups(self.shape.seed):
+                self.backups = Backups(self.nemesis, self.history, self.ledger)
+                nursery.start_soon(self.backups.during_faults)
             if self.shape.crowd:
                 nursery.start_soon(crowd, self.clients[0].client, self.shape, self.world.rng("crowd"))
             while self.world.now() - began < SAFETY_MAX_S:
@@ -367,6 +373,14 @@ class Run:
             await self._in_time("the old controllers have tried their luck", phase.bring_the_old_back)
             await self._in_time("the new controllers have moved a shard", phase.go_on)
             await self._in_time("every key can be read and written after the rebuild", self._use_every_key)
+
+    async def _restores(self) -> None:
+        """See `shardkv.tools.swarm.backups`."""
+        if (backups := self.backups) is not None:
+            await self._in_time("there is a backup", backups.choose)
+            backups.check()
+            for name in ("restored once", "restored twice"):
+                await self._in_time(f"a backup is {name}", partial(backups.restore, name.replace(" ", "-")))
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]

@@ -1,0 +1,119 @@
+"""What a leader shows to a backup, in simulated clusters."""
+
+from io import BytesIO
+from random import Random
+
+import pytest
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.errors import Refused, Unavailable
+from shardkv.machine.versioned import StoredRow
+from shardkv.peer.shard_views import IDLE_S, VIEWS_MAX
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.net.access import Role
+from shardkv.tools.backup.file import BackupReader, Header
+from shardkv.tools.backup.take import ClusterBackup
+from shardkv.tools.checker.history import Op
+from shardkv.tools.sim.cluster import start_cluster
+from shardkv.tools.sim.world import simulate
+from shardkv.tools.swarm.backups import BackupBroken, Taken, check_moments
+
+KEYS = [b"k%02d" % number for number in range(20)]
+
+
+async def filled(world, groups=1, replicas=3):
+    cluster = await start_cluster(world, ctrl_peers=1, groups=groups, replicas=replicas, shards=1)
+    await cluster.client().put_many(dict.fromkeys(KEYS, b"old"))
+    return cluster
+
+
+async def values(cluster, progress=lambda step, size: None, host=None):
+    stream = BytesIO()
+    backup = ClusterBackup(cluster.client(host)._router, lambda: 0, deadline_s=30, page_bytes=1, progress=progress)
+    await backup.write(stream, Header(b"id", 1, 1, 0))
+    return {key: row[8:] for _, page in BackupReader(BytesIO(stream.getvalue()), "it").pages() for key, row, _ in page}
+
+
+@pytest.mark.parametrize("event", ["it moves", "its leader dies"])
+def test_a_shard_is_as_of_one_moment_whatever_happens_while_it_is_read(event):
+    async def body(world):
+        cluster = await filled(world, groups=2)
+        host, begun = cluster._client_host(), trio.Event()
+
+        def pause(step, size):
+            if not begun.is_set():
+                begun.set()
+                host.pause()
+
+        async def disturb():
+            await begun.wait()
+            await cluster.client().put_many(dict.fromkeys(KEYS, b"new"))
+            if event == "it moves":
+                await cluster.controller_client().move(0, 2)
+                await trio.sleep(3)  # and is deleted
+            else:
+                cluster.group(1).crash(*cluster.group(1).leaders())
+            host.resume()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(disturb)
+            assert await values(cluster, pause, host) == dict.fromkeys(KEYS, b"old" if event == "it moves" else b"new")
+
+    simulate(body, seed=1)
+
+
+def test_a_shard_that_nobody_serves_is_named_and_only_an_admin_may_ask():
+    async def body(world):
+        cluster = await filled(world, replicas=1)
+        host = cluster._client_host()
+        host.role = Role.WRITE
+        with pytest.raises(Refused, match="needs the role admin"):
+            await values(cluster, host=host)
+        cluster.group(1).crash()
+        with pytest.raises(Unavailable, match="shard 0 cannot be read"):
+            await values(cluster)
+
+    simulate(body, seed=1)
+
+
+def test_views_are_limited_and_end_by_themselves():
+    async def body(world):
+        cluster = await filled(world, replicas=1)
+        group = GroupCaller(world.net.rpc(cluster._client_host()), 1, cluster._servers(1), rng=Random(1))
+
+        async def call(method, *args):
+            return await group.call(method, list(args), deadline_s=2)
+
+        tickets = [bytes([number]) * 16 for number in range(VIEWS_MAX + 1)]
+        for ticket in tickets[:-1]:
+            _, index, *_ = await call(Method.BACKUP_OPEN, 0, ticket)
+        with pytest.raises(Unavailable, match="too much to do"):
+            await call(Method.BACKUP_OPEN, 0, tickets[-1])
+        assert await call(Method.BACKUP_PAGE, tickets[0], index + 1, b"", 1) == [Code.GONE]
+        assert (await call(Method.BACKUP_PAGE, tickets[0], index, b"", 1))[0] == Code.OK
+        await trio.sleep(IDLE_S + 2)
+        assert await call(Method.BACKUP_PAGE, tickets[0], index, b"", 1) == [Code.GONE]
+        assert (await call(Method.BACKUP_OPEN, 0, tickets[-1]))[0] == Code.OK
+        cluster.group(1).peers[0].node.no_space = True
+        await trio.sleep(2)
+        assert await call(Method.BACKUP_PAGE, tickets[-1], index, b"", 1) == [Code.GONE]
+        for args in ((1, tickets[0]), (0, b"short"), (0,)):
+            assert (await call(Method.BACKUP_OPEN, *args))[0] == Code.BAD_REQUEST
+
+    simulate(body, seed=1)
+
+
+def test_the_simulator_notices_a_shard_of_two_moments():
+
+    ops = [Op("c", "put", key, b"", None, at, at + 1, "ok", 2) for key, at in ((b"a", 2), (b"b", 4))]
+
+    def check(began, a, b):
+        check_moments(Taken(began, b"", {b"a": StoredRow(a, b"", 0), b"b": StoredRow(b, b"", 0)}), ops, 1)
+
+    for a, b in ((1, 1), (2, 1), (2, 2)):
+        check(0, a, b)
+    with pytest.raises(BackupBroken, match="lacks the earlier"):
+        check(0, 1, 2)
+    with pytest.raises(BackupBroken, match="had ended"):
+        check(3.5, 1, 1)
