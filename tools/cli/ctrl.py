@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -13,7 +12,7 @@ import click
 
 from shardkv.tools.cli.common import Group, client_options, one_line_errors, put_out, run, seeds_of
 from shardkv.tools.cli.rebuild import rebuild, renew
-from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.failure import USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient, PastConfig, Repair
@@ -354,7 +353,7 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
     """Show what became of a join, leave or move that timed out.
 
     The error message of that command contains the REQUEST, 32 hex digits. `ctrl status` also shows it while it waits, and
-    `ctrl history --json` afterwards. Exit code 1 if the controllers do not know the request.
+    `ctrl history --json` afterwards.
 
     \b
     Example: shardkv ctrl request 8f0c5a1de2b34c7796a0e1d2c3b4a596
@@ -367,8 +366,6 @@ def request(request: str, folder: Path, connect: str | None, deadline: float | N
         put_out({"state": str(state), "num": num, "why": why})
     else:
         click.echo(": ".join(part for part in (str(state), f"configuration {num}" if num else "", why) if part))
-    if str(state) == "unknown":
-        sys.exit(NEGATIVE)
 
 
 @ctrl.command()

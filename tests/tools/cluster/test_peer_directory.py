@@ -82,7 +82,7 @@ async def test_other_shards_than_on_the_disk_or_at_the_controllers_end_a_peer(tm
     try:
         await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))
         unknown = await trio.to_thread.run_sync(call, "ctrl", "request", "00" * 16, "--dir", cluster.folder)
-        assert (unknown.exit_code, unknown.stdout) == (1, "unknown\n")
+        assert (unknown.exit_code, unknown.stdout) == (0, "unknown\n")
         await cluster.stop("server-1-0")
         old, address = cluster.settings("server-1-0"), ("127.0.0.1", free_ports(1)[0])
         await ends(old, "made with 12 shards")
