@@ -62,13 +62,19 @@ async def remove_member(node: Node, peer: PeerId) -> LogId | ReplacementRefused:
 
 
 async def _ready_leader(node: Node) -> Leader | None:
-    """The role of this peer, as soon as it may change the membership. None if it does not lead."""
+    """The role of this peer, as soon as it may change the membership. None if it does not lead. A majority must confirm
+    it: a leader that was replaced would refuse things because of an old membership."""
     state = node.core.state
     leader = state.role
     if not isinstance(leader, Leader):
         return None
-    ready = await _while_leading(node, leader, lambda: leadership.may_change_membership(state, leader), CHANGE_S)
-    return leader if ready else None
+    context = leader.context
+
+    def ready() -> bool:
+        return leadership.may_change_membership(state, leader) and member_rules.is_confirmed(state, leader, context)
+
+    node.leader()  # an idle group sends heartbeats again
+    return leader if await _while_leading(node, leader, ready, CHANGE_S) else None
 
 
 async def _committed(node: Node, leader: Leader, at: LogId | ReplacementRefused) -> LogId | ReplacementRefused:

@@ -45,6 +45,16 @@ def needed_incarnation(state: CoreState, peer: PeerId) -> int | None:
     return state.membership.incarnation_of(peer) or known
 
 
+def is_confirmed(state: CoreState, leader: Leader, context: int) -> bool:
+    """A majority has answered a heartbeat after round `context`."""
+    members = state.membership
+    return sum(_has_answered(state, leader, voter, context) for voter in members.voting) >= members.quorum
+
+
+def _has_answered(state: CoreState, leader: Leader, voter: PeerId, context: int) -> bool:
+    return voter == state.me or (leader.progress[voter].context > context and leader.progress[voter].counts)
+
+
 # --- a new member ----------------------------------------------------------------------------------------------------
 
 
@@ -123,11 +133,7 @@ def majority_lacking(state: CoreState, leader: Leader, peer: PeerId, context: in
     """Why the group would have no majority without `peer`; "" if it would. A voter counts if it has answered a heartbeat
     after round `context`."""
     staying = [voter for voter in state.membership.voting if voter != peer]
-    silent = [
-        voter
-        for voter in staying
-        if voter != state.me and not (leader.progress[voter].context > context and leader.progress[voter].counts)
-    ]
+    silent = [voter for voter in staying if not _has_answered(state, leader, voter, context)]
     if 2 * len(silent) < len(staying):
         return ""
     return (

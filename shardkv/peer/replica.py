@@ -121,7 +121,8 @@ class Replica(ABC):
     @cached_property
     def to_controllers(self) -> ControllerCaller:
         """For all calls that the peer makes to the controllers, so that each profits from what the others find out."""
-        caller = ControllerCaller(self.rpc, self.controllers(), rng=SystemRandom())
+        known = (*self.controllers(), *self.settings.controllers)  # new controllers may come to the old addresses
+        caller = ControllerCaller(self.rpc, tuple(dict.fromkeys(known)), rng=SystemRandom())
         caller.peers = self._others
         return caller
 

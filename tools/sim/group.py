@@ -12,7 +12,7 @@ import trio
 from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.admin import answer_upgrade, levels_of, refuse_unknown
+from shardkv.peer.admin import answer_change, answer_upgrade, levels_of, refuse_unknown
 from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
@@ -38,6 +38,7 @@ from shardkv.tools.sim.client import CommandServer, GroupClient
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
+from shardkv.tools.sim.tcp import TcpPeers
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet import World
 
@@ -141,7 +142,7 @@ def _about_the_group(forming: Formation, peer: Callable[[Request], None], sink: 
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
-        elif request.method in (Method.PEER_INFO, Method.PEER_UPGRADE):
+        elif request.method in (Method.PEER_INFO, Method.PEER_UPGRADE, Method.PEER_ADD, Method.PEER_REMOVE):
             peer(request)
         else:
             sink(requests)
@@ -324,8 +325,10 @@ class SimGroup:
         alive = self.peers.get(peer)
         if alive is not None and request.method == Method.PEER_INFO:
             request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
-        elif alive is not None and alive.nursery is not None:
+        elif alive is not None and alive.nursery is not None and request.method == Method.PEER_UPGRADE:
             alive.nursery.start_soon(answer_upgrade, alive.level, alive.node, self._address_of, request)
+        elif alive is not None and alive.nursery is not None:
+            alive.nursery.start_soon(answer_change, alive.node, self._address_of, request)
 
     def _die(self, peer: int, error: BaseException) -> None:
         if isinstance(error, CorruptRecord):
@@ -385,6 +388,14 @@ class SimGroup:
                         return True
                 await trio.sleep(0.1)
         return False
+
+    def _add(self, peer: int, at: LogId) -> None:
+        """Start a peer that the group has taken as a learner at this position. The others know its address at once."""
+        self.names[peer], self._incarnations[peer] = server_name(self._gid, peer), 1
+        for alive in self.peers.values():
+            if isinstance(alive.node.transport, TcpPeers):
+                alive.node.transport.learn(peer, self.names[peer])
+        self._succeed(peer, at)
 
     def _succeed(self, peer: int, at: LogId) -> None:
         world, name, machine = self._world, self.names[peer], self._machine()

@@ -92,6 +92,14 @@ class TcpPeers(TcpTransport):
         self._group = gid
         host.run(self.run)
 
+    def learn(self, peer: int, name: str) -> None:
+        """The group has a new peer."""
+
+        async def connect() -> None:
+            self.set_address(peer, (name, PORT))
+
+        self._host.run(connect)
+
     def listen(self, me: int, deliver: EnvelopeSink) -> None:
         """See `SimTransport.listen`."""
         self._host.sinks[self._group, me] = deliver

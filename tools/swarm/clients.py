@@ -66,7 +66,7 @@ async def crowd(client: Client, shape: Shape, rng: Random) -> None:
 
 
 METHODS = [one for one in Method if one not in (Method.PEER_MEMBERS, Method.PEER_ADD, Method.PEER_REMOVE)]
-"""What a liar calls. Simulated peers are asked for changes of their members without the network."""
+"""What a liar calls. A method more would change what every seed with a liar does."""
 
 
 class RightsBroken(AssertionError):

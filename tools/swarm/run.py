@@ -44,6 +44,7 @@ from shardkv.tools.swarm.downtime import Downtime, drawn
 from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
+from shardkv.tools.swarm.members import MemberChanges, changeable, has_members
 from shardkv.tools.swarm.nemesis import Nemesis
 from shardkv.tools.swarm.outage import Outage, outages_of
 from shardkv.tools.swarm.rebuilding import Rebuilding, has_rebuild
@@ -234,6 +235,7 @@ class Run:
                 await self._outages()
                 await self._restores()
                 await self._rebuild()
+                await self._members()
                 self._check_end()
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
             raise self._missing(f"at {self.world.now():.0f} virtual s") from None
@@ -381,6 +383,14 @@ class Run:
             backups.check()
             for name in ("restored once", "restored twice"):
                 await self._in_time(f"a backup is {name}", partial(backups.restore, name.replace(" ", "-")))
+
+    async def _members(self) -> None:
+        """See `shardkv.tools.swarm.members`."""
+        if has_members(self.shape) and (groups := changeable(self.nemesis)):
+            rng = self.world.rng("members")
+            for what, step in MemberChanges(self.nemesis, rng.choice(groups), self.clients, rng).steps():
+                await self._in_time(what, step)
+            await self._in_time("every key can be read and written at the new members", self._use_every_key)
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]

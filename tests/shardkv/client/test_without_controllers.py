@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from shardkv.client.api import Client, connect, make_client
-from shardkv.client.controller_caller import OLD_S
-from shardkv.client.router import ASK_S, Routing
+from shardkv.client.controller_caller import OLD_S, ControllerCaller
+from shardkv.client.router import ASK_S, QUERY, Routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import Maybe, Unavailable
@@ -196,3 +196,14 @@ async def test_calls_of_other_tasks_end_when_their_client_closes(knows_its_group
             for work in (lambda: kv.get("k"), *[lambda: kv.put("k", b"v")] * 70):
                 nursery.start_soon(call, work)
             await trio.testing.wait_all_tasks_blocked()
+
+
+def test_other_peers_are_asked_also_if_the_known_controllers_refuse_at_once() -> None:
+    async def body(world: SimWorld) -> None:
+        await start_cluster(world, groups=1, shards=2)
+        world.net.conditions = NetConditions(delay_s=(1e-6, 1e-6), unreachable_s=(0.0, 0.0))
+        caller = ControllerCaller(world.net.rpc(world._host("program")), ["gone"], rng=world.rng("program"))
+        caller.peers = lambda: [(1, "server-1-0")]
+        await caller.call(QUERY, [None], deadline_s=5.0)
+
+    simulate(body)

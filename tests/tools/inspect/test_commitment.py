@@ -73,3 +73,11 @@ def test_it_is_read_from_directories(tmp_path: Path) -> None:
     found = commitment_of([*(peer.write(tmp_path) for peer in peers), tmp_path / "nowhere"], CLUSTER.hex(), 1)
     assert [found.of(at) for at in ((2, 5), (2, 6), (3, 7), (3, 8))] == ["yes", "no", "yes", "unknown"]
     assert [found.through(one) for one in found.logs] == [5, 7, 7]
+
+
+def test_while_members_change_the_proof_must_hold_for_the_voters_of_each_holder() -> None:
+    four = {"voters": 4, "running": True}
+    assert Commitment([log(0, "122", 2, **four), log(1, "122", 2, running=True)]).of((2, 3)) == "unknown"
+    assert Commitment([log(peer, "122", 2, **four) for peer in (0, 1, 3)]).of((2, 3)) == "yes"
+    now = [replace(log(peer, "122", 2), voters=((3, 1), (4, 1), (5, 1))) for peer in (3, 4)]
+    assert Commitment([*now, log(0, "1", 1)]).of((2, 3)) == "yes", "the disk of a removed peer has no say"

@@ -1,0 +1,45 @@
+"""Bugs in the code that adds and removes members."""
+
+from __future__ import annotations
+
+from tests.mutants.planting import Edit, Mutant
+
+MEMBERS = (
+    Mutant(
+        "promoted-peer-does-not-vote",
+        "a peer votes only if its own log calls it a voter: one that has missed its promotion blocks all elections",
+        (
+            Edit(
+                "shardkv.raftlog.election",
+                "            and state.may_vote\n            and not sticky",
+                "            and state.electable\n            and not sticky",
+            ),
+        ),
+    ),
+    Mutant(
+        "unknown-leader-is-ignored",
+        "a peer hears only the members that it knows: one that was away never follows a leader that was added since",
+        (
+            Edit(
+                "shardkv.raftlog.node",
+                "if not membership.has_removed(envelope.sender):",
+                "if not self.core.state.membership.voters or envelope.sender in self.core.state.membership.peers:",
+            ),
+        ),
+    ),
+    Mutant(
+        "removal-takes-the-majority",
+        "a leader counts the voters that stay as alive if it has ever heard them",
+        (Edit("shardkv.raftlog.member_rules", ".context > context and", ".context > 0 and"),),
+    ),
+    Mutant(
+        "number-of-a-removed-peer-is-free",
+        "the log forgets the next number when the newest member is removed",
+        (Edit("shardkv.raftlog.codec", "_int(value[3]) if numbered else 0", "0"),),
+    ),
+    Mutant(
+        "removed-peer-is-heard",
+        "a removed peer can raise the term of its old group",
+        (Edit("shardkv.raftlog.node", "if not membership.has_removed(envelope.sender):", "if True:"),),
+    ),
+)

@@ -1,0 +1,100 @@
+"""Members are added and removed: the rules, in simulated groups."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import trio
+
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
+from shardkv.raftlog.member_changes import add_member, remove_member
+from shardkv.raftlog.member_rules import needed_incarnation
+from shardkv.raftlog.types import OPERATIONS_LEVEL, LogId, Member, Membership
+from shardkv.tools.sim.checks import check_peers
+from shardkv.tools.sim.group import start_group
+from shardkv.tools.sim.world import simulate
+
+
+async def started(world, peers=3, level=OPERATIONS_LEVEL):
+    group = start_group(world, KvMachine, peers, level=level)
+    return group, group.peers[await group.wait_leader()].node
+
+
+def test_the_next_number_is_stored_only_if_the_members_do_not_show_it():
+    two = Membership((Member(0, 1), Member(1, 1)), level=OPERATIONS_LEVEL)
+    one = replace(two, voters=two.voters[:1])
+    assert len(pack_membership(two)) == 3 and pack_membership(one)[3] == 2
+    assert unpack_membership(pack_membership(one)).has_removed(1) and not one.has_removed(2)
+    with pytest.raises(CodecError):
+        unpack_membership([[[0, 1]], [], 3, 2])
+
+
+def test_below_level_4_nothing_changes():
+    async def body(world):
+        _, leader = await started(world, level=3)
+        for refused in (await add_member(leader, Member(3, 1)), await remove_member(leader, 0)):
+            assert "shardkv upgrade" in refused.why and not refused.later
+
+    simulate(body)
+
+
+def test_a_learner_counts_for_nothing_and_keeps_others_out_until_it_has_caught_up():
+    async def body(world):
+        group, leader = await started(world)
+        state = leader.core.state
+        first = await add_member(leader, Member(3, 1))
+        group.crash(next(peer for peer in group.names if peer != state.me))
+        await trio.sleep(5)
+        assert leader.is_leader() and state.membership.voting == (0, 1, 2)
+        assert "still a learner" in (await add_member(leader, Member(4, 1))).why
+        again = await add_member(leader, Member(3, 1))
+        assert again > first, "a new disk must recover beyond all that an earlier one may have acknowledged"
+        group._add(3, again)
+        await trio.sleep(2)
+        assert state.committed_membership.voting == (0, 1, 2, 3)
+        assert "peer replace" in (await add_member(leader, Member(3, 1))).why
+        check_peers(group)
+
+    simulate(body)
+
+
+def test_a_leader_hands_over_before_it_goes_and_its_number_is_used_up():
+    async def body(world):
+        group, old = await started(world)
+        me = old.core.state.me
+        assert (await remove_member(old, me)).later and not old.is_leader()
+        new = group.peers[await group.wait_leader()].node
+        assert isinstance(await remove_member(new, me), LogId) and isinstance(await remove_member(new, me), LogId)
+        term = new.core.state.term
+        await trio.sleep(10)
+        assert new.is_leader() and new.core.state.term == term
+        assert "no number is used twice" in (await add_member(new, Member(me, 9))).why
+        assert [needed_incarnation(new.core.state, peer) for peer in (me, 3)] == [None, 0]
+
+    simulate(body)
+
+
+def test_a_peer_that_has_just_died_is_not_counted_on():
+    async def body(world):
+        group, leader = await started(world)
+        dead, alive = (peer for peer in group.names if peer != leader.core.state.me)
+        await trio.sleep(0.3)
+        group.crash(dead)
+        assert "no majority" in (await remove_member(leader, alive)).why
+        assert isinstance(await remove_member(leader, dead), LogId)
+        assert isinstance(await remove_member(leader, alive), LogId)
+        assert "only voter" in (await remove_member(leader, leader.core.state.me)).why
+
+    simulate(body)
+
+
+def test_a_leader_that_is_cut_off_refuses_nothing_for_good():
+    async def body(world):
+        group, leader = await started(world)
+        await trio.sleep(0.3)
+        world.net.isolate(group.names[leader.core.state.me])
+        assert (await add_member(leader, Member(4, 1))).later
+
+    simulate(body)
