@@ -6,6 +6,7 @@ status, admin, metrics         what a peer says about itself
 tokens                         who may call
 disk, first_format             opens, repairs and watches the disk
 disk_views, exports            the disk for callers that cannot read its files
+shard_views                    a shard as of one moment, for a backup
 kvsrv                          a single server without Raft
 replica                        a disk with its node: raft_replica or kvsrv_replica
 host                           puts all of it together, and runs it

@@ -1,6 +1,6 @@
 """How a peer shows a shard to a backup: as of one moment, page by page, while clients go on writing.
 
-`BACKUP_OPEN` confirms that this peer leads and serves the shard, waits until state/ has everything that is applied, and
+`BACKUP_OPEN` confirms that this peer leads and serves the shard, waits until state/ has all of its changes, and
 begins a read transaction: the *view*. `BACKUP_PAGE` reads from it. The view stays right if the shard moves away or another
 peer becomes the leader. docs/protocol.md has the arguments.
 
@@ -117,6 +117,9 @@ class ShardViews:
             return wrong_group(found)
         if self._node.no_space:
             return error(Code.NO_SPACE)
+        with self._node.rsm.live.read() as txn:
+            if self._machine.record(txn, shard) == found:  # with many shards, a flush for each would take long
+                return None
         await self._node.maintenance.all_flushed()
         return None if self._node.is_leader() else self._not_leader(self._node.leader())
 

@@ -382,10 +382,12 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         groups = [gid for gid in gids if gid]
         for name in (name for gid in groups for name in manifest.names(gid)):
             self.start_one(name, report, fork=True)
+        # A group without a majority serves nothing. It must not keep the controllers from starting, for a recovery.
+        groups = [gid for gid in groups if 2 * len(self.running(gid)) > len(manifest.groups[gid].addresses)]
         async with network(manifest.cluster, manifest.secret) as rpc:
             with trio.move_on_after(limit_s):
                 await self.wait_leaders(rpc, groups, report)
-                return await raise_floors(rpc, manifest, exports.num)
+                return await raise_floors(rpc, manifest, groups, exports.num)
         raise ClusterError(_not_usable(f"after {limit_s:.0f} s its groups have no floor of versions", report))
 
     async def _end_import(self, manifest: Manifest, floor: int) -> None:

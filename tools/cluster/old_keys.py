@@ -76,9 +76,9 @@ def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
     )
 
 
-async def raise_floors(rpc: RpcClient, manifest: Manifest, num: int) -> int:
-    """Give the running groups the floor for exports of configuration `num`, and return it. Waits for ever. Raises
-    `Refused`."""
+async def raise_floors(rpc: RpcClient, manifest: Manifest, gids: Sequence[int], num: int) -> int:
+    """Give these groups the floor for exports of configuration `num`, and return it. Raises `Refused` and
+    `Unavailable`, and may wait for ever."""
     from shardkv.client.group_caller import GroupCaller
     from shardkv.ctrler.upgrade import GROUP_S, raise_group
     from shardkv.errors import Refused
@@ -89,13 +89,12 @@ async def raise_floors(rpc: RpcClient, manifest: Manifest, num: int) -> int:
     from shardkv.tools.backup.floor import floor_for
 
     floor = floor_for(num, 0, wall_ms())
-    for gid, spec in manifest.groups.items():
-        if gid and spec.active:
-            group = GroupCaller(rpc, gid, spec.addresses, rng=SystemRandom())
-            await raise_group(group, OPERATIONS_LEVEL, GROUP_S)  # it may be behind its controllers
-            reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
-            if reply.code is not Code.OK:
-                raise Refused(f"group {gid} does not take its floor of versions: {reason_of(reply)}")
+    for gid in gids:
+        group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
+        await raise_group(group, OPERATIONS_LEVEL, GROUP_S)  # it may be behind its controllers
+        reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
+        if reply.code is not Code.OK:
+            raise Refused(f"group {gid} does not take its floor of versions: {reason_of(reply)}")
     return floor
 
 

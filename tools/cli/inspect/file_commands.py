@@ -52,7 +52,8 @@ def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> N
     """Create a peer's directory from an export. It belongs to a new cluster, which never talks to the old one.
 
     DIR is FOLDER/server-GROUP-NUMBER, with the numbers of the exported peer. Import every peer of the cluster into
-    one FOLDER, the controllers (server-0-...) first. Then `shardkv up --dir FOLDER` runs them.
+    one FOLDER, the controllers (server-0-...) first. Then `shardkv up --dir FOLDER` runs them. Exports that do not
+    fit together are refused. The next version of each key jumps, as after `shardkv restore`.
 
     \b
     Example: shardkv inspect import server-0-0.skv restored/server-0-0
