@@ -372,6 +372,7 @@ class RaftReplica(Replica):
     async def stop(self) -> None:
         """See `Replica`."""
         await self.node.stop()
+        self.rsm.overlay.refresh()  # the node has closed its view, but the ports answer until the log is drained
         await self._log.drain()
 
     def close(self) -> None:

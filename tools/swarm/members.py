@@ -294,7 +294,9 @@ class MemberChanges:
         await self._with_three()
         if len(self._members) % 2 == 0:
             await self._remove(max(self._members))
-        victim, *down = self._rng.sample(sorted(self._members), len(self._members) // 2 + 1)
+        await self._all_know()
+        followers = sorted(self._members - set(group.leaders()[:1]))  # their leader has just heard them all
+        victim, *down = self._rng.sample(followers, len(self._members) // 2 + 1)
         group.crash(*down)
         await trio.sleep(0.1)  # their last replies arrive
         with trio.move_on_after(20.0):  # if the removal is appended, no answer comes
