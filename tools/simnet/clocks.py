@@ -7,6 +7,7 @@ here: a task gets its host's time, and its deadlines are converted to the world'
 from __future__ import annotations
 
 from heapq import heapify, heappop, heappush
+from math import ulp
 from typing import TYPE_CHECKING, Any
 
 from trio._core._run import GLOBAL_RUN_CONTEXT, CancelScope, CancelStatus, Deadlines
@@ -31,8 +32,12 @@ class Speed:
         return self._own_s + (world_s - self._world_s) * self._speed
 
     def world(self, own_s: float) -> float:
-        """When this clock says that."""
-        return self._world_s + (own_s - self._own_s) / self._speed
+        """When this clock says that. Never earlier: a task that woke before its deadline could wait for it for ever."""
+        world_s = self._world_s + (own_s - self._own_s) / self._speed
+        step_s = ulp(world_s)
+        while self.own(world_s) < own_s:
+            world_s, step_s = world_s + step_s, 2 * step_s
+        return world_s
 
 
 def _host_in(status: CancelStatus | None) -> Host | None:

@@ -74,6 +74,23 @@ def test_so_is_one_that_was_kept_between_two_worlds(generation):
     assert kept.__self__ is datetime and abs(kept().timestamp() - time.time()) < DAY_S
 
 
+def test_a_host_with_a_wrong_clock_never_wakes_before_its_deadline():
+    async def sleeper():
+        for _ in range(300):
+            deadline = trio.current_time() + 0.37
+            await trio.sleep_until(deadline)
+            assert trio.current_time() >= deadline
+
+    async def main():
+        host = world.host("bank")
+        await trio.sleep(0.3)
+        host.set_clock(speed=0.913)
+        await host.run(sleeper)
+
+    world = World()
+    world.run(main)
+
+
 def test_chance_that_was_kept_from_before_comes_from_the_seed():
     async def main(draw=os.urandom):
         return draw(16)
