@@ -223,9 +223,13 @@ class World:
             raise ValueError("faults need a host other than the test's own: make one with `world.host`")
         if not chosen and self._made and (peers := [name for name in names if name not in self._made]):
             names = self._made * len(peers) + peers * len(self._made)  # a cluster has many hosts: it gets half
+        own = [name for name in names if name in self._made]
+        if not own and (of_disks := [kind for kind in kinds if kind not in USUAL]):
+            raise ValueError(f"{of_disks[0]!r} does not reach the disks of peers: use `inject_faults(cluster, ...)`")
         begin_s = self.now()
         if self._plan is None:
             faults = list(draw(self.rng("faults", begin_s), names, begin_s, seconds, kinds, every_s, lasts_s))
+            faults = [self._on_a_real_folder(fault, own) for fault in faults]
         else:
             due = [fault for fault in self._plan.faults if begin_s <= fault.begin_s < begin_s + seconds]
             faults = [fault for fault in due if fault not in self.faults]
@@ -233,6 +237,12 @@ class World:
         self.faults += faults
         await inject(self, faults)
         await trio.sleep_until(begin_s + seconds)
+
+    def _on_a_real_folder(self, fault: Fault, own: list[str]) -> Fault:
+        """A peer keeps nothing in the folder of its host. So a fault of that disk goes to one of the test's `own` hosts."""
+        if fault.kind in USUAL or fault.host in own:
+            return fault
+        return fault._replace(host=self.rng("disk fault", fault.begin_s).choice(own))
 
     # --- running -------------------------------------------------------------------------------------------------------
 

@@ -65,7 +65,7 @@ def test_faults_of_the_world_and_of_the_cluster_at_once(seed):
         await orders_while(world, cluster, lambda: inject_faults(world, 15), lambda: inject_faults(cluster, 15))
         assert world.net.conditions == before
 
-    world = World(seed)
+    world = World(seed, strict=True)
     before = world.net.conditions
     world.run(main)
 
@@ -106,6 +106,15 @@ async def test_cuts_of_the_world_hold_for_peers_and_clients(world):
         await start_cluster(world)
     with pytest.raises(ValueError, match="there is no fault 'crahs'"):
         await inject_faults(cluster, 1, kinds=["crahs"])
+
+
+async def test_the_worlds_faults_of_disks_go_to_hosts_that_have_files(world):
+    await start_cluster(world, **SMALL)
+    with pytest.raises(ValueError, match="does not reach the disks of peers"):
+        await world.inject_faults(1, kinds=["disk-full"])
+    world.host("shop")
+    await world.inject_faults(1, kinds=["disk-full"], every_s=0.02, lasts_s=0.02)
+    assert {fault.host for fault in world.faults} == {"shop"}
 
 
 class Echo(SimpleMachine):
