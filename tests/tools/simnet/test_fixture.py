@@ -171,3 +171,25 @@ def test_an_async_test_with_the_wrong_fixture_is_told_so(tmp_path: Path) -> None
     said = suite(tmp_path, "async def test_x(shardkv_sim):\n    pass\n")
     assert "shardkv_sim has an event loop of its own: write `def test_...`" in said
     assert "natively supported" not in said
+
+
+KEEPS_STATE = """
+import trio
+
+NOTES = []
+
+async def program():
+    NOTES.append(1)
+
+async def test_state(world):
+    host = world.host("server", program)
+    await trio.sleep(1)
+    host.crash()
+"""
+
+
+@pytest.mark.slow
+def test_sim_strict_makes_a_failure_of_a_warning(tmp_path: Path) -> None:
+    assert "1 passed, 1 warning" in suite(tmp_path, KEEPS_STATE, "-W", "default")
+    said = suite(tmp_path, KEEPS_STATE, "-W", "default", "--sim-strict")
+    assert "1 failed" in said and "test_suite.NOTES" in said and "--sim-seed 1 --sim-strict" in said
