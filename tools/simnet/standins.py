@@ -303,17 +303,17 @@ _names: dict[str, tuple[ModuleType, list[str]]] = {}
 """For each module that was looked at: which of its names mean something that is replaced."""
 
 
-def _modules() -> Iterator[tuple[str, ModuleType]]:
+def _exchange(table: dict[int, Any]) -> None:
+    """In all modules. Each world does this twice, and most modules have nothing to replace."""
     for name, module in list(sys.modules.items()):
-        if isinstance(module, ModuleType) and not name.startswith(OURS):
-            yield name, module
-
-
-def _exchange(module: ModuleType, names: list[str], table: dict[int, Any]) -> None:
-    space = vars(module)
-    for name in names:
-        if (found := table.get(id(space.get(name)))) is not None:
-            space[name] = found
+        known = _names.get(name)
+        if known is None or known[0] is not module:
+            if not isinstance(module, ModuleType) or name.startswith(OURS):
+                continue
+            known = _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in table])
+        for key in known[1]:
+            if (found := table.get(id(vars(module).get(key)))) is not None:
+                vars(module)[key] = found
 
 
 @contextmanager
@@ -335,10 +335,7 @@ def in_place() -> Iterator[None]:
     there = {key: stand_in for key, (_, stand_in) in REPLACED.items()}
     back = {id(stand_in): real for real, stand_in in REPLACED.values()}
     kept = [(owner, name, getattr(owner, name)) for owner, name, _ in ATTRIBUTES]
-    for name, module in _modules():
-        if name not in _names or _names[name][0] is not module:
-            _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in there])
-        _exchange(module, _names[name][1], there)
+    _exchange(there)
     for owner, attribute, stand_in in ATTRIBUTES:
         setattr(owner, attribute, stand_in)
     try:
@@ -347,7 +344,4 @@ def in_place() -> Iterator[None]:
     finally:
         for owner, attribute, real in kept:
             setattr(owner, attribute, real)
-        for name, module in _modules():
-            if name not in _names or _names[name][0] is not module:  # loaded meanwhile
-                _names[name] = (module, [key for key, value in list(vars(module).items()) if id(value) in back])
-            _exchange(module, _names[name][1], back)
+        _exchange(back)  # also in those that were loaded meanwhile
