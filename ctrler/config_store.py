@@ -80,7 +80,8 @@ class Cancel(IntEnum):
 
     NO = 0
     SILENCE = 1
-    """By a controller. A shard was out of service because its new group did not accept it. The effect is that of YES."""
+    """By a controller. A shard was out of service because its new group did not accept it, or its old group has
+    lost it. The effect is that of YES."""
     YES = 2
     """By an operator. Each shard goes back to its old group, unless its new group serves it."""
     ACCEPT_LOSS = 3

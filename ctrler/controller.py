@@ -13,9 +13,9 @@ the next one sees from the records what is missing, and finishes it. A controlle
 no harm: its puts fail, and the groups refuse its old numbers.
 
 **A cancelled change** leaves some or all of its shards at their old groups. A change is cancelled if an operator asks
-for it, if a group does not accept its new shards, or if a shard that still holds keys would belong to nobody.
-`shardkv.ctrler.moves` decides for each shard where it stays. The first controller that writes `config/<num>` decides
-for the whole change, and all others follow it.
+for it, if a group does not accept its new shards or has lost its old ones, or if a shard that still holds keys would belong
+to nobody. `shardkv.ctrler.moves` decides for each shard where it stays. The first controller that writes `config/<num>`
+decides for the whole change, and all others follow it.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ from shardkv.ctrler.moves import (
     Mover,
     MoveStep,
     ShardGroup,
+    SourceEmptied,
     UnexpectedReply,
     UnreachableGroup,
     finish_cleanup,
@@ -133,11 +134,14 @@ class ConfigState(NamedTuple):
         return self.change if self.change is not None and self.change.config.num > self.current.num else None
 
 
-def _outcome(change: Change, decided: ShardConfig) -> ChangeOutcome:
+def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -> ChangeOutcome:
     asked, num = change.config, decided.num
     if decided == asked:
         return ChangeOutcome(num)
     stay = [(gid, had) for gid, had in zip(asked.shards, decided.shards, strict=True) if gid != had]
+    if lost := emptied.get(num):
+        why = f"group {lost} has lost its data; run `shardkv recover {lost}`"
+        return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: {why}")
     if change.cancelled is Cancel.SILENCE:
         return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: a group did not accept its new shards")
     if change.cancelled or any(gid != NOBODY for gid, _ in stay):
@@ -218,6 +222,7 @@ class Controller:
         self._change_scope = trio.CancelScope()  # around the change that this controller carries out
         self._configs: dict[int, ShardConfig] = {}  # by number: the ones that the next cleanup needs
         self._groups: dict[int, ShardGroup] = {}  # the groups of the last change, also for the cleanup
+        self._emptied: dict[int, int] = {}  # the last change that a source without its data has ended, and that group
         self._silent: set[int] = set()  # the groups that did not answer the last cleanup
 
     # --- to read -----------------------------------------------------------------------------------------------------
@@ -513,6 +518,10 @@ class Controller:
                     break
                 except ChangeOutdated:
                     pass
+                except SourceEmptied as error:
+                    self._emptied, self._trouble = {num: error.gid}, ""
+                    with suppress(NotRunning):
+                        await self.cancel(Cancel.SILENCE, num=num)
                 except UnexpectedReply:
                     # The reason may be that a group has not heard yet to delete an old copy, or to keep its shard.
                     await self.clean()
@@ -522,7 +531,7 @@ class Controller:
             state = await self.read_state()
         if state.change is not None and state.change.config.num == num:
             change = state.change
-        return _outcome(change, (await self.past(num)).config)
+        return _outcome(change, (await self.past(num)).config, self._emptied)
 
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         old, num = state.current, change.config.num
@@ -548,7 +557,7 @@ class Controller:
         self._configs = {old.num: old, num: decided}
         if await self._put_in_force(state, decided) and self._cleans:
             await self.clean(num, after_change=True)
-        return _outcome(change, decided)
+        return _outcome(change, decided, self._emptied)
 
     async def _wait_for_first_groups(self, config: ShardConfig) -> None:
         try:
@@ -621,7 +630,7 @@ class Controller:
         ours = await self._create(config_key(wanted.num), pack_past(past))
         decided = wanted if ours else (await self.past(wanted.num)).config
         if change.request:
-            await self._create(request_key(change.request), pack_outcome(_outcome(change, decided)))
+            await self._create(request_key(change.request), pack_outcome(_outcome(change, decided, self._emptied)))
         RECORD.done.reach()
         return decided
 

@@ -129,6 +129,14 @@ class UnexpectedReply(Exception):
     """A group gave a reply that the protocol does not allow. The text names shard, step and group."""
 
 
+class SourceEmptied(UnexpectedReply):
+    """The source of a move runs on new disks, and has lost the shard. To wait for it is of no use."""
+
+    def __init__(self, text: str, gid: int) -> None:
+        super().__init__(text)
+        self.gid = gid
+
+
 class ShardGroup(Protocol):
     """A client of one group. `shardkv.client.group_caller.GroupCaller` is one."""
 
@@ -438,9 +446,7 @@ class Mover:
     def _unexpected(self, group: ShardGroup, shard: int, step: str, reply: Reply) -> UnexpectedReply:
         text = f"change {self.num}, shard {shard}, {step}: group {group.gid} answered {reply.why}"
         if has_lost_it(reply):
-            text += (
-                f"; it has lost its data: `shardkv ctrl cancel` ends the change, then run `shardkv recover {group.gid}`"
-            )
+            return SourceEmptied(text, group.gid)
         return UnexpectedReply(
             text + ("; `shardkv ctrl cancel` ends the change" if reply.code is Code.BAD_REQUEST else "")
         )

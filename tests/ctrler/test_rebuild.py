@@ -15,10 +15,11 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Standing
+from shardkv.peer.tokens import TokenWatch
 from shardkv.protocol import Code, DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
-from shardkv.raftlog.net.access import Role, Token
+from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.types import LogId
 from shardkv.replies import Holding, Holdings
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -238,6 +239,23 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
             await standing_of(old, 3, OwnPast(), tmp_path).ask(taken.append, 5)
         assert taken == [[]]
         await has_all_keys(new)
+
+    with_keys(body)
+
+
+def test_a_peer_whose_group_has_seen_a_rebuild_drops_the_old_tokens(tmp_path):
+    async def body(old):
+        token, access, past = Token(bytes(32)), Access({}), [OwnPast(0, True)]
+        await old.controller_client().grant("app", token, Role.READ)
+        standing = Standing(old.controller_client()._group, 1, {}, lambda: past[0], tmp_path)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(TokenWatch(access, standing, tmp_path, lambda: None).run, print)
+            await trio.sleep(1)
+            assert access.find(token_id(token.verifier))
+            past[0] = OwnPast(7, True)  # it reaches only the old controllers
+            await trio.sleep(5)
+            assert not access.find(token_id(token.verifier))
+            nursery.cancel_scope.cancel()
 
     with_keys(body)
 

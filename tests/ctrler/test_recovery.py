@@ -129,11 +129,10 @@ def test_a_group_that_runs_on_empty_disks_blocks_no_change():
     async def body(cluster, stack):
         control = cluster.controller_client()
         cluster.group(2)._start_new(0)
-        with pytest.raises(Maybe):
-            await control.leave([2], deadline_s=3)
-        assert "shardkv recover 2" in (await control.status())["trouble"]
-        num = await control.cancel()
-        assert await control.move(0, 1) == num + 1
+        with pytest.raises(Refused, match="change 2 was cancelled: group 2 has lost its data; run `shardkv recover 2`"):
+            await control.leave([2])
+        assert await control.move(0, 1) == 3
+        assert (await control.status())["trouble"] == ""
 
     with_keys(body)
 

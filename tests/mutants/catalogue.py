@@ -540,6 +540,21 @@ CONTROLLERS = (
             ),
         ),
     ),
+    Mutant(
+        "old-controllers-are-obeyed",
+        "after a rebuild a group still obeys the old controllers, if their numbers are high enough",
+        (Edit("shardkv.machine.group_machine", "        return epoch >= seen\n", "        return True\n"),),
+    ),
+    Mutant(
+        "a-rebuild-deletes-a-frozen-shard",
+        "a rebuild in the middle of a move deletes the shard's last copy together with the unfinished one",
+        (Edit("shardkv.ctrler.rebuild", "record.num, keep=gid == owner)", "record.num)"),),
+    ),
+    Mutant(
+        "clients-compare-only-numbers",
+        "a client that has seen a rebuild takes the configuration of the old controllers, if its number is higher",
+        (Edit("shardkv.client.router", "return routing._epoch, routing.current.num", "return 0, routing.current.num"),),
+    ),
 )
 
 NOT_CONTAINED = Edit("shardkv.raftlog.net.base", 'report("a task of a client has failed", error)', "raise")

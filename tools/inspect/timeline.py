@@ -393,7 +393,7 @@ def _entry(told: Row) -> tuple[str, str] | None:
 CANCELS = {
     "yes": "by an operator",
     "accept_loss": "by an operator, who accepts that writes are lost",
-    "silence": "a group did not accept its new shards",
+    "silence": "a group did not accept its new shards, or has lost its old ones",
 }
 """Why a change is cancelled, by the names of `config_store.Cancel`."""
 

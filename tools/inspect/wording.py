@@ -280,7 +280,10 @@ class _Records:
         if before is not None and before.config.num != num:
             before = None
         if change.cancelled:
-            why = {"SILENCE": ": a group did not accept its shard", "ACCEPT_LOSS": ", accepting the loss of writes"}
+            why = {
+                "SILENCE": ": a group did not accept its shard, or has lost it",
+                "ACCEPT_LOSS": ", accepting the loss of writes",
+            }
             return f"change {num} cancelled{why.get(change.cancelled.name, '')}"
         if change.installs:
             new = change.installs - (before.installs if before else frozenset())

@@ -26,10 +26,17 @@ from tests.tools.cluster.test_crash import clients, controllers, running
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.trio, pytest.mark.timeout(400)]
 
 DEADLINE_S = 30
+KILLED_AFTER_ONE_SHARD = """
+import shardkv.ctrler.moves
+from shardkv.store.failpoints import arm
+from shardkv.tools.cli.main import main
+arm("move.install.done=kill")
+main()
+"""
 
 
-async def cli(cluster, *words, code=0, typed=b""):
-    command = [sys.executable, "-m", "shardkv", *map(str, words)]
+async def cli(cluster, *words, code=0, typed=b"", program=("-m", "shardkv")):
+    command = [sys.executable, *program, *map(str, words)]
     environment = {**child_environment(), "SHARDKV_DIR": str(cluster.folder)}
     done = await trio.run_process(
         command, stdin=typed, capture_stdout=True, stderr=subprocess.STDOUT, check=False, env=environment
@@ -172,3 +179,34 @@ async def test_two_of_three_machines_are_lost(tmp_path):
         await cli(cluster, "up", "--detach")
         assert await values(cluster) == survived
         await cluster.down()
+
+
+async def test_wrong_ways_are_refused_and_a_killed_recovery_goes_on(tmp_path):
+    async with running(tmp_path / "data", Layout(ctrl_peers=1, replicas=1, shards=4)) as cluster:
+        folder, keys = cluster.folder, {b"k%d" % number: number for number in range(40)}
+        async with clients(cluster) as (kv, _, _):
+            await kv.put_many({key: b"%d" % number for key, number in keys.items()})
+        await cli(cluster, "backup", tmp_path / "backup")
+        await cluster.kill("server-0-0")
+        assert "nothing was changed" in await cli(cluster, "ctrl", "renew", code=2)
+        await cli(cluster, "ctrl", "renew", "--yes")
+        assert "shardkv ctrl rebuild" in await cli(cluster, "ctrl", "join", 1, code=2)
+        assert "ctrl rebuild" in await cli(cluster, "inspect", folder, code=1)
+        await cluster.stop("server-0-0")
+        shutil.copytree(folder / "server-0-0", tmp_path / "before")
+        await cli(cluster, "ctrl", "rebuild")
+        await destroy(cluster, ["server-2-0"])
+        assert "not named as lost" in await cli(cluster, "recover", 2, "--from", folder / "server-1-0", code=2)
+        (tmp_path / "cut").write_bytes((tmp_path / "backup").read_bytes()[:-9])
+        assert "cut" in await cli(cluster, "recover", 2, "--from", tmp_path / "cut", "--yes", code=3)
+        recover = ("recover", 2, "--from", tmp_path / "backup", "--yes")
+        await cli(cluster, *recover, code=-9, program=("-c", KILLED_AFTER_ONE_SHARD))
+        assert "`shardkv recover` copies the shards" in await cli(cluster, "ctrl", "status")
+        await cli(cluster, *recover)
+        assert await values(cluster) == keys
+        await cli(cluster, "status")
+        await cluster.down()
+        await cli(cluster, "inspect", folder)
+        shutil.rmtree(folder / "server-0-0")
+        shutil.copytree(tmp_path / "before", folder / "server-0-0")
+        assert "older than the last rebuild" in await cli(cluster, "inspect", folder, code=1)
