@@ -24,6 +24,7 @@ LAYERS = {
     ),
     "tools": (
         "cuts page workers failure",
+        "fault_names",
         "legacy.names legacy.machine backup",
         "checker cluster watchers_and_holders",
         "serve inspect powercut proxy",

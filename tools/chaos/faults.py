@@ -40,6 +40,7 @@ from shardkv.tools.cluster import peer_calls
 from shardkv.tools.cluster.peer_calls import controller_client
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.cuts import CUTS, Cut, Hosts, Link, between, describe
+from shardkv.tools.fault_names import name_in
 from shardkv.tools.inspect import reader
 from shardkv.tools.legacy import names as old_names
 from shardkv.tools.proxy import CUT, PERFECT, Conditions
@@ -109,7 +110,8 @@ def chosen_faults(text: str | None) -> list[Fault]:
         return every
     found: list[Fault] = []
     for word in (word.strip() for word in text.split(",")):
-        matching = [fault for fault in every if old_names.FAULTS.get(word, word) in (fault.name, fault.kind.value)]
+        name = name_in(old_names.FAULTS.get(word, word), [fault.name for fault in every])
+        matching = [fault for fault in every if name in (fault.name, fault.kind.value)]
         if not matching:
             names = ", ".join([*(kind.value for kind in Kind), *(fault.name for fault in every)])
             raise UnknownFault(f"there is no fault {word!r}: there are {names}")

@@ -39,6 +39,7 @@ from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import call
 from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.fault_names import name_in
 
 FIRST_WRITES_S = 1.0
 """How long the first fault waits for acknowledged writes. A user's workload may not count them."""
@@ -179,8 +180,9 @@ async def run_chaos(
     the call, also if it is cancelled. Raises `UnknownFault`, and `ClusterError`, `ProcessError` or `OSError` if the processes
     do not start.
     """
-    named = (plan.faults or "").split(",")
-    chosen = [f for f in chosen_faults(plan.faults) if f.name in named or not (plan.system and f.needs_shardkv)]
+    chosen = chosen_faults(plan.faults)
+    named = [name_in(word.strip(), [fault.name for fault in chosen]) for word in (plan.faults or "").split(",")]
+    chosen = [fault for fault in chosen if fault.name in named or not (plan.system and fault.needs_shardkv)]
     skipped = {fault.name: why for fault in chosen if (why := _why_not(fault, plan))}
     outcome = ChaosOutcome(plan, skipped=skipped)
     faults = [fault for fault in chosen if fault.name not in skipped]

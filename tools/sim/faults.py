@@ -17,6 +17,7 @@ import trio
 
 from shardkv.raftlog.types import Mode
 from shardkv.tools.cuts import CUTS, Cut, between, describe
+from shardkv.tools.fault_names import kinds_in
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import UNRELIABLE
@@ -126,7 +127,7 @@ FAULTS: dict[str, Fault] = {
     "snapshot": _snapshot,
     **{name: cut_fault(cut) for name, cut in CUTS.items()},
 }
-"""All kinds, by name. `docs/testing-your-own.md` says what each of them does."""
+"""All kinds, by name. `docs/faults.md` says what each of them does."""
 ALL_KINDS = tuple(FAULTS)
 
 
@@ -150,8 +151,7 @@ async def inject_faults(
         chosen: dict[str, Any] = {} if kinds is ALL_KINDS else {"kinds": kinds}
         await target.inject_faults(seconds, every_s=every_s, lasts_s=lasts_s, **chosen)
         return
-    if unknown := [kind for kind in kinds if kind not in FAULTS]:
-        raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(FAULTS)}")
+    kinds = kinds_in(kinds, FAULTS)
     groups = [target] if isinstance(target, SimGroup) else target._raft_groups()
     await inject(groups, seconds, FAULTS, kinds, every_s, lasts_s)
 

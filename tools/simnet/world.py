@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from shardkv.tools.fault_names import kinds_in
 from shardkv.tools.simnet import databases, hangs, standins, tasks
 from shardkv.tools.simnet import name_calls as name_calls
 from shardkv.tools.simnet import polling as polling
@@ -215,8 +216,7 @@ class World:
         have ended when this returns. The peers of a simulated cluster are hosts, too: by default they get half of the faults.
         Raises `ValueError` for a name that is no host.
         """
-        if unknown := [kind for kind in kinds if kind not in FAULTS]:
-            raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(FAULTS)}")
+        kinds = kinds_in(kinds, FAULTS)
         chosen = self.net._all_known(hosts if isinstance(hosts, str) else [getattr(h, "name", h) for h in hosts])
         names = [name for name in chosen or self.net.hosts if name != self.here.name]
         if not names:

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.tools.simnet.faults import FAULTS
 from tests.tools.simnet.test_fixture import run_pytest
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -30,8 +29,3 @@ def test_the_page_is_true(tmp_path: Path) -> None:
         if kind == "text":  # the end of a failure; the page leaves out the first packets
             assert set(block.splitlines()) <= set(said.splitlines()), said
     assert commands == 10
-
-
-def test_the_page_has_all_faults() -> None:
-    for name in FAULTS:
-        assert f"`{name}`" in PAGE, name

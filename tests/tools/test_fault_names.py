@@ -1,0 +1,42 @@
+"""The table in docs/faults.md is true for the two simulators and for chaos."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from shardkv.tools.chaos.faults import UnknownFault, chosen_faults
+from shardkv.tools.fault_names import SAME, kinds_in
+from shardkv.tools.sim.faults import FAULTS as OF_CLUSTERS
+from shardkv.tools.simnet.faults import FAULTS as OF_WORLDS
+from shardkv.tools.simnet.faults import USUAL
+
+PAGE = (Path(__file__).parents[2] / "docs" / "faults.md").read_text()
+ROWS = [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in re.findall(r"(?m)^\| `.*", PAGE)]
+
+
+def chosen(name):
+    """What each tool takes the name for. None if it refuses it."""
+    for choose in (
+        lambda: kinds_in([name], OF_WORLDS),
+        lambda: kinds_in([name], OF_CLUSTERS),
+        lambda: chosen_faults(name),
+    ):
+        try:
+            yield choose()
+        except (ValueError, UnknownFault):
+            yield None
+
+
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row[0])
+def test_each_tool_has_what_the_table_says_under_both_names(row):
+    name, _, *tools, other = row
+    found = list(chosen(name))
+    assert [one is not None for one in found] == [bool(has) for has in tools]
+    assert (tools[0] == "yes") == (found[0] is not None and set(found[0]) <= set(USUAL))
+    assert not other or list(chosen(other)) == found
+
+
+def test_the_table_has_all_names():
+    names = {name for row in ROWS for name in (row[0], row[-1])}
+    assert {*OF_WORLDS, *OF_CLUSTERS, *(name for same in SAME for name in same)} <= names
