@@ -14,6 +14,7 @@ from shardkv.tools.cli.common import (
     Group,
     dir_option,
     json_option,
+    need_original,
     one_line_errors,
     put_out,
     run,
@@ -32,6 +33,7 @@ def _cluster(folder: Path) -> Any:
 
 
 def _do(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
+    need_original(folder)
     return run(lambda: work(_cluster(folder)))
 
 
@@ -210,7 +212,7 @@ def down(folder: Path, as_json: bool) -> None:
     Example: shardkv down
     --json: ended [name].
     """
-    names = _do(folder, lambda cluster: cluster.down())
+    names = run(lambda: _cluster(folder).down())  # also in a copy: it ends only what runs from this directory
     put_out({"ended": names}) if as_json else click.echo(f"{len(names)} peers ended")
 
 

@@ -105,6 +105,14 @@ def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
     raise AssertionError("one_line_errors lets nothing end the block early")
 
 
+def need_original(folder: Path) -> None:
+    """End the command if the cluster runs from another copy of this directory."""
+    from shardkv.tools.cluster.copies import refuse_copy
+    from shardkv.tools.cluster.local import LocalCluster
+
+    run(lambda: refuse_copy(LocalCluster(folder)))
+
+
 def named_object(option: str, name: str) -> Any:
     """What MODULE:NAME is, given with this option. The module may be in the current directory."""
     module, _, attribute = name.partition(":")

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, put_out, put_table, run
+from shardkv.tools.cli.common import dir_option, json_option, need_original, put_out, put_table, run
 from shardkv.tools.legacy.names import failpoint_setting
 
 
@@ -36,6 +36,7 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
         async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
             return await ask(rpc, cluster.address(peer), [failpoint_setting(spec) for spec in specs])
 
+    need_original(folder)
     rows = run(work)
     if as_json:
         for name, what, armed, reached in rows:

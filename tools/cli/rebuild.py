@@ -9,7 +9,16 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
-from shardkv.tools.cli.common import client_options, dir_option, json_option, put_out, run, seeds_of, tell
+from shardkv.tools.cli.common import (
+    client_options,
+    dir_option,
+    json_option,
+    need_original,
+    put_out,
+    run,
+    seeds_of,
+    tell,
+)
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
@@ -84,10 +93,12 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
 
 async def _prepare(folder: Path) -> Addresses:
     """Returns the groups of cluster.toml. The controllers of a cluster of `up` run afterwards."""
+    from shardkv.tools.cluster.copies import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.renewal import are_lost, named_addresses, renew_controllers, start_controllers
 
     cluster = LocalCluster(folder, tell)
+    await refuse_copy(cluster)
     if are_lost(cluster):
         await renew_controllers(cluster)
     elif cluster.manifest.local and cluster.running():
@@ -141,6 +152,7 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
 
     new = checked_addresses("--ctrl", ",".join(addresses)) if addresses else ()
     cluster = LocalCluster(folder, tell)
+    need_original(folder)
     run(lambda: refuse_if_working(cluster.manifest))
     click.echo(LOST_WITH_THEM, err=True)
     confirm("Give up the old controllers?", yes=yes)

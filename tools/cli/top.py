@@ -17,7 +17,7 @@ import trio
 
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
-from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run
+from shardkv.tools.cli.common import dir_option, json_option, need_original, one_line_errors, put_out, run
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network
@@ -166,6 +166,7 @@ def top(every: float, count: int | None, folder: Path, as_json: bool) -> None:
     with one_line_errors():
         cluster = LocalCluster(folder)
         cluster.manifest  # noqa: B018  # raises when there is no cluster
+    need_original(folder)
     try:
         run(lambda: _show(cluster, every, count if watched or count else 1, as_json, live))
     except KeyboardInterrupt:

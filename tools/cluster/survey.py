@@ -20,8 +20,10 @@ from shardkv.peer.status import PATIENCE_S, PeerStatus
 from shardkv.places import split_name
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import Denied, RpcClient
+from shardkv.tools.cluster.copies import copy_text, running_elsewhere
 from shardkv.tools.cluster.health import GroupHealth, Health, judge_group, members_told, unserved_shards
 from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, peer_row, peer_statuses
+from shardkv.tools.failure import warn
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.local import LocalCluster
@@ -46,6 +48,8 @@ class _Start:
     paused: frozenset[tuple[int, int]] = frozenset()
     retired: frozenset[int] = frozenset()
     """The groups that `shardkv group remove` has stopped."""
+    elsewhere: frozenset[str] = frozenset()
+    """The addresses of peers that run from another copy of the directory. Those of this one are dead."""
 
 
 async def survey_at(cluster: bytes, token: Token | None, seeds: Sequence[str]) -> Health:
@@ -58,8 +62,10 @@ async def survey_at(cluster: bytes, token: Token | None, seeds: Sequence[str]) -
 async def survey(cluster: LocalCluster) -> Health:
     """How the cluster of a directory is. Raises `Denied` if no peer accepts the token."""
     manifest = cluster.manifest
+    if elsewhere := await running_elsewhere(cluster):
+        warn(copy_text(cluster, elsewhere))
     async with network(manifest.cluster, manifest.token) as rpc:
-        return await _settled(rpc, _start_of(cluster))
+        return await _settled(rpc, replace(_start_of(cluster), elsewhere=frozenset(elsewhere.values())))
 
 
 async def survey_group(cluster: LocalCluster, gid: int) -> GroupHealth:
@@ -116,6 +122,7 @@ class _Round:
         self._start = start
         self._goals = goals
         self._asked = {start.listed[peer] for peer in start.paused}  # they would only use up the time
+        self._asked |= start.elsewhere
         self._denied: dict[str, str] = {}
         self._answers: dict[int, dict[int, tuple[str, PeerStatus]]] = {}
         """By group and number, as the peers name themselves; each with the address where it has answered."""

@@ -1,0 +1,70 @@
+"""Notice that the directory of a cluster of `shardkv up` is a copy, and that the cluster runs from another one.
+
+A copy has the same addresses and secrets. A command would change the running cluster and the files of the copy, or start a
+peer from an old disk among the running ones.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from shardkv.places import split_name
+from shardkv.raftlog.net.base import Denied
+from shardkv.store.directory import has_owner
+from shardkv.tools.cluster.local import ClusterError, LocalCluster
+from shardkv.tools.cluster.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.processes import has_data
+from shardkv.tools.cluster.settings import read_manifest
+
+ANSWER_S = 2.0
+"""How long a peer may take to answer."""
+
+
+async def running_elsewhere(cluster: LocalCluster) -> dict[str, str]:
+    """The addresses, by name, of the peers that answer although nobody uses their data in this directory."""
+    manifest = read_manifest(cluster.folder)
+    if manifest is None or not manifest.local:
+        return {}
+    idle = {
+        name: address
+        for gid, group in manifest.groups.items()
+        for name, address in zip(manifest.names(gid), group.addresses, strict=True)
+        if _is_idle(cluster, name)
+    }
+    answers = {}
+    if idle:
+        with suppress(Denied):  # another cluster has got the port
+            async with network(manifest.cluster, manifest.token) as rpc:
+                answers = await peer_statuses(rpc, idle, ANSWER_S)
+    return {
+        name: idle[name]
+        for name, status in answers.items()
+        # It may have been started meanwhile.
+        if (status["gid"], status["peer"]) == split_name(name) and _is_idle(cluster, name)
+    }
+
+
+def _is_idle(cluster: LocalCluster, name: str) -> bool:
+    """A peer that `shardkv serve` runs has no locked pid file, but owns its databases."""
+    directory = cluster.folder / name
+    try:
+        if cluster.process(name).is_running() or not has_data(directory):
+            return False
+        return not any(has_owner(directory / database, strict=True) for database in ("log", "state"))
+    except OSError:  # another user's, or a disk that has failed
+        return False
+
+
+def copy_text(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
+    """One line about a result of `running_elsewhere` that is not empty."""
+    name, address = next(iter(elsewhere.items()))
+    return (
+        f"{cluster.folder}: {name} runs at {address} from another copy of this directory: name that one with --dir, or "
+        "stop it with `shardkv down` first"
+    )
+
+
+async def refuse_copy(cluster: LocalCluster) -> None:
+    """Raise `ClusterError` if a peer runs from another copy of the directory."""
+    if elsewhere := await running_elsewhere(cluster):
+        raise ClusterError(copy_text(cluster, elsewhere))
