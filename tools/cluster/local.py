@@ -54,6 +54,7 @@ from shardkv.tools.cluster.processes import (
     data_lost_text,
     free_ports,
     has_data,
+    is_vacant,
     last_error,
     take_lock,
 )
@@ -303,7 +304,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
             )
-        if any(path.name.startswith(PEER_PREFIX) for path in self.folder.iterdir()):
+        if any(path.name.startswith(PEER_PREFIX) and not is_vacant(path) for path in self.folder.iterdir()):
             raise ClusterError(
                 f"{self.folder}: there are peers' files, but no cluster.toml: put it back, or use another directory"
             )

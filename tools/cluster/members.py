@@ -27,7 +27,7 @@ from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.new_files import certificates_for, check_free, write_certificates
 from shardkv.tools.cluster.peer_calls import controller_client, locate_group, network, peer_statuses
-from shardkv.tools.cluster.processes import PeerProcess, free_ports, has_data
+from shardkv.tools.cluster.processes import PeerProcess, free_ports, has_data, is_vacant
 from shardkv.tools.cluster.settings import MAX_INCARNATION, GroupSpec, Manifest, write_manifest, write_peer_settings
 
 AGREE_S = 30.0
@@ -193,7 +193,7 @@ async def _add_here(change: _Change, found: GroupMembers, address: str) -> None:
 
     cluster, name = change.cluster, change.name
     is_made = (cluster.folder / name / "log").exists() and has_data(cluster.folder / name)
-    if (cluster.folder / name).exists() and change.peer >= found.membership.next_id:
+    if not is_vacant(cluster.folder / name) and change.peer >= found.membership.next_id:
         raise WrongCall(f"{cluster.folder / name} exists, but group {change.gid} has no such peer: move it elsewhere")
     if not is_made or change.peer not in found.membership.peers:
         found, at = await _admit(change, found)

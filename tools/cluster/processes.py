@@ -408,6 +408,11 @@ def has_data(directory: Path) -> bool:
         return False
 
 
+def is_vacant(directory: Path) -> bool:
+    """Whether a new peer can have this directory: it is missing, or is an empty folder, mount point or link to one."""
+    return not os.path.lexists(directory) or (directory.is_dir() and not has_data(directory))
+
+
 def data_lost_text(name: str, directory: Path) -> str:
     """The message about a peer whose data directory is missing or empty."""
     return (

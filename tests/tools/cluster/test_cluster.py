@@ -216,7 +216,7 @@ def test_a_peer_that_exists_is_not_bootstrapped_again(tmp_path: Path) -> None:
 
 def test_data_without_its_manifest_is_left_alone(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
-    (tmp_path / "server-1-0").mkdir()
+    (tmp_path / "server-1-0" / "log").mkdir(parents=True)
     with cluster.locked(), pytest.raises(ClusterError, match=re.escape(f"no {MANIFEST_FILE}")):
         cluster.prepare(SMALL)
     assert not (tmp_path / MANIFEST_FILE).exists()

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
+from shardkv.tools.cluster.members import add_peer
 from shardkv.tools.cluster.settings import (
     FOLLOWS,
     GroupSpec,
@@ -190,3 +191,30 @@ def test_tokens_of_a_first_up_that_was_killed_are_used(tmp_path):
     (tmp_path / "admin.token").write_text((token := new_token()).text)
     up(tmp_path)
     assert read_settings(tmp_path / "server-1-0.toml").admin == token.verifier
+
+
+def test_a_new_cluster_takes_the_empty_places_that_were_made_for_its_peers(tmp_path):
+    (tmp_path / "data" / "server-1-0" / "lost+found").mkdir(parents=True)
+    (tmp_path / "data" / "server-1-1").symlink_to(tmp_path / "disk")
+    with pytest.raises(ClusterError, match="peers' files"):  # the disk is not mounted
+        up(tmp_path / "data")
+    (tmp_path / "disk").mkdir()
+    up(tmp_path / "data")
+    assert (tmp_path / "disk" / "log").is_dir() and (tmp_path / "data" / "server-1-0" / "log").is_dir()
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_a_new_peer_takes_an_empty_place_and_no_other(tmp_path):
+    cluster, disk = LocalCluster(tmp_path / "data"), tmp_path / "disk"
+    (disk / "lost+found").mkdir(parents=True)
+    (disk / "mine").touch()
+    try:
+        await cluster.up(replace(SMALL, replicas=1))
+        (cluster.folder / "server-1-1").symlink_to(disk)
+        with pytest.raises(ClusterError, match="move it elsewhere"):
+            await add_peer(cluster, "server-1-1")
+        (disk / "mine").unlink()
+        assert await add_peer(cluster, "server-1-1") and (disk / "log").is_dir()
+    finally:
+        await cluster.kill_all()
