@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from shardkv.peer.first_format import WORK
@@ -15,9 +16,11 @@ from shardkv.places import (
     SECRET_FILE,
     TOKEN_FILE,
 )
+from shardkv.raftlog.net.access import Token
 from shardkv.store.directory import DATA_FILE
-from shardkv.tools.cluster.toml_file import SettingsError, write_durably
+from shardkv.tools.cluster.toml_file import SettingsError, reading, write_durably
 from shardkv.tools.failure import warn
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text
 
 IGNORE_FILE = ".gitignore"
 OWN_NAMES = (
@@ -38,6 +41,18 @@ def refuse_other_data(folder: Path) -> None:
         raise SettingsError(
             f"{folder} is a store: give the cluster a folder of its own; `shardkv up --from {folder}` copies the keys"
         )
+
+
+def check_found_files(folder: Path) -> None:
+    """Before `up` makes a cluster: look at the files that it would take as its own, such as those of another cluster's
+    client. Raises `SettingsError` if no peer could start with them."""
+    if os.path.lexists(folder / CA_FILE):
+        raise SettingsError(f"{folder / CA_FILE} exists, but no cluster: move it away, or name another --dir")
+    for name, role in ((SECRET_FILE, "secret"), (TOKEN_FILE, "operator's token")):
+        if (path := folder / name).exists():
+            with reading(path):
+                Token.parse(read_text(path, TOKEN_FILE_BYTES))
+            warn(f"{path} was there already, and is now the {role} of this cluster")
 
 
 def other_files(folder: Path) -> list[str]:

@@ -31,7 +31,7 @@ from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
-from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.claim import check_found_files, ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.old_keys import RESTORE, Source, fit_number, imported, raise_floors
 from shardkv.tools.cluster.peer_calls import (
@@ -308,6 +308,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(
                 f"{self.folder}: there are peers' files, but no cluster.toml: put it back, or use another directory"
             )
+        check_found_files(self.folder)
         return self._planned(layout)
 
     def _planned(self, layout: Layout) -> Manifest:

@@ -218,3 +218,16 @@ async def test_a_new_peer_takes_an_empty_place_and_no_other(tmp_path):
         assert await add_peer(cluster, "server-1-1") and (disk / "log").is_dir()
     finally:
         await cluster.kill_all()
+
+
+@pytest.mark.parametrize("name", ["ca.crt", "admin.token", "cluster.secret"])
+def test_no_cluster_is_made_beside_a_file_with_which_it_could_not_start(tmp_path, name):
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(SettingsError, match=name):
+        up(tmp_path)
+    assert {path.name for path in tmp_path.iterdir()} == {name, "lock"}
+
+
+def test_a_token_that_lies_there_becomes_the_operators_with_a_word(tmp_path, capsys):
+    (tmp_path / "admin.token").write_text((token := new_token()).text)
+    assert up(tmp_path).token == token and "admin.token was there already" in capsys.readouterr().err
