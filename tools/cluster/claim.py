@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from shardkv.peer.first_format import WORK
@@ -28,6 +29,9 @@ OWN_NAMES = (
     *(LOCK_FILE, LOGS_FOLDER, RUN_FOLDER, WORK, "before-upgrade*", ".*.new"),
 )
 """Patterns for all that commands put into a cluster's directory."""
+SECRET_NAMES = (SECRET_FILE, TOKEN_FILE, "ca.key", PEER_PATTERN)
+COPY_NAMES = (*(f"{mark}{name.rstrip('*')}*" for name in SECRET_NAMES for mark in ("", "[.#]")), "*.token")
+"""Patterns for the copies of secrets that editors and people leave there."""
 
 
 def refuse_other_data(folder: Path) -> None:
@@ -66,7 +70,15 @@ def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:
     file of the user's is not changed."""
     path = folder / IGNORE_FILE
     if not path.exists():
-        lines = ["# Written by shardkv: the data and the secrets of a cluster.", *(f"/{name}" for name in OWN_NAMES)]
+        names = dict.fromkeys((*OWN_NAMES, *COPY_NAMES))
+        lines = ["# Written by shardkv: the data and the secrets of a cluster.", *(f"/{name}" for name in names)]
         write_durably(path, "\n".join(lines) + "\n")
-    elif not quietly and not {b"*", f"/{SECRET_FILE}".encode(), SECRET_FILE.encode()} & {*path.read_bytes().split()}:
+    elif not quietly and not _has_secrets(path):
         warn(f"{path} is left as it is: add {SECRET_FILE}, {TOKEN_FILE}, *.key and {PEER_PATTERN}, which have secrets")
+
+
+def _has_secrets(ignore_file: Path) -> bool:
+    """Whether it has a pattern for each kind of file with a secret."""
+    patterns = [os.fsdecode(line).strip().removeprefix("/") for line in ignore_file.read_bytes().splitlines()]
+    names = (SECRET_FILE, TOKEN_FILE, "ca.key", "server-0-0.toml", "server-0-0.key")
+    return all(any(fnmatchcase(name, pattern) for pattern in patterns) for name in names)

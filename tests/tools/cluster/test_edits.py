@@ -161,13 +161,16 @@ def test_git_sees_nothing_of_a_cluster_and_all_files_of_the_user(tmp_path):
     (tmp_path / "mine").touch()
     up(tmp_path / "data")
     up(tmp_path)
+    for name in ("admin.token~", "cluster.secret.bak", ".server-1-0.toml.swp", "#ca.key#", "shop.token"):
+        (tmp_path / "data" / name).touch()
     assert git("status", "--porcelain") == "?? mine\n"
 
 
-def test_an_ignore_file_of_the_user_stays_and_gets_a_word(tmp_path, capsys):
-    (tmp_path / ".gitignore").write_text("*.pyc\n")
+@pytest.mark.parametrize("text", ["*.pyc\n", "cluster.secret\n", "# ignore * later\n"])
+def test_an_ignore_file_of_the_user_stays_and_gets_a_word(tmp_path, capsys, text):
+    (tmp_path / ".gitignore").write_text(text)
     up(tmp_path)
-    assert (tmp_path / ".gitignore").read_text() == "*.pyc\n" and "cluster.secret" in capsys.readouterr().err
+    assert (tmp_path / ".gitignore").read_text() == text and "cluster.secret" in capsys.readouterr().err
 
 
 def test_the_variable_becomes_the_operators_token_with_a_word(tmp_path, monkeypatch, capsys):
