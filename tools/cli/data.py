@@ -24,7 +24,7 @@ from shardkv.tools.cli.common import (
     text_fields,
 )
 from shardkv.tools.cli.streams import OutputLost
-from shardkv.tools.failure import MAYBE, USAGE, fail, warn
+from shardkv.tools.failure import MAYBE, UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
@@ -86,7 +86,10 @@ def _value_from_input() -> bytes:
 
     if sys.stdin.isatty():
         tell("type the value, then press Ctrl-D")
-    data = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
+    try:
+        data = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
+    except OSError as error:
+        fail(f"no VALUE is given, and standard input cannot be read: {error.strerror}", UNREACHABLE)
     if len(data) > MAX_VALUE_BYTES:
         fail(f"a value has at most {MAX_VALUE_BYTES} bytes, and the input has more", USAGE)
     return data

@@ -13,6 +13,7 @@ import errno
 import io
 import os
 import re
+import stat
 import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TextIO
@@ -88,6 +89,15 @@ def guard_streams() -> None:
         sys.stdout = _guarded(sys.stdout, 1)
     if sys.stderr is sys.__stderr__:
         sys.stderr = _guarded(sys.stderr, 2)
+
+
+def others_may_read_output() -> bool:
+    """Whether standard output is a file with the permission for all users to read it."""
+    try:
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+    except OSError:  # it is in memory
+        return False
+    return stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
 
 
 def rich_console(stream: TextIO, width: int | None = None) -> Console:

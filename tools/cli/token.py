@@ -10,6 +10,8 @@ import click
 
 from shardkv.tools.cli.common import Group, client_options, put_out, seeds_of
 from shardkv.tools.cli.ctrl import ask_controllers
+from shardkv.tools.cli.streams import OutputLost, others_may_read_output
+from shardkv.tools.failure import MAYBE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient
@@ -58,10 +60,14 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
         await wait_until_known(made, {*controllers, *(address for group in addresses.values() for address in group)})
 
     ask_controllers(folder, connect, work)
-    if as_json:
-        put_out({"name": name, "role": role, "token": made.text})
-    else:
-        click.echo(made.text)
+    try:
+        put_out({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
+    except OutputLost as error:
+        fail(
+            f"the token {name} was made, but {error}: withdraw it with `shardkv token remove`, and add it again", MAYBE
+        )
+    if others_may_read_output():
+        warn("other users may read the file that now has the token: run `chmod 600` on it")
 
 
 @token.command(name="list")

@@ -235,3 +235,26 @@ def test_a_table_takes_nothing_as_markup():
     table.add_row("[old] :smile: \x1b]0;title")
     rich_console(out, 80).print(table)
     assert "[/b]" in out.getvalue() and r"[old] :smile: \u001b]0;title" in out.getvalue()
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_token_that_is_lost_or_open_to_all_gets_a_word(tmp_path):
+    here, file = ("--dir", str(tmp_path / "data")), tmp_path / "shop.token"
+    try:
+        assert call("up", "--detach", "--ctrl-peers=1", "--groups=1", "--replicas=1", *here).exit_code == 0
+        lost = shell("> /dev/full", "token", "add", "lost", *here)
+        assert lost.returncode == 4 and b"the token lost was made" in lost.stderr
+        for mode in (0o600, 0o644):
+            file.touch()
+            file.chmod(mode)
+            done = shell(f"> {file}", "token", "add", f"shop{mode}", *here)
+            assert done.returncode == 0 and (b"chmod 600" in done.stderr) == (mode == 0o644)
+    finally:
+        call("down", *here)
+
+
+@pytest.mark.slow
+def test_a_closed_input_is_named(notes):
+    done = shell("<&-", "put", "k", "--dir", str(notes))
+    assert done.returncode == 3 and b"standard input cannot be read" in done.stderr
