@@ -32,8 +32,9 @@ ROOT = Path(shardkv.__file__).resolve().parent.parent
 MESSAGE_BYTES = 64 << 10
 NAME_BYTES = 15
 """Linux keeps this much of a process's name."""
-KEPT = 100
-"""The number that the descriptor `keep` has in the program."""
+KEPT = "\0kept"
+"""In a word, this stands for the number that the descriptor `keep` has in the program. A fixed number could be above
+`ulimit -n`."""
 
 
 def child_environment() -> dict[str, str]:
@@ -198,16 +199,18 @@ def _run(start: Start, given: list[int]) -> int:
     os.fchdir(folder)
     os.dup2(out, 1)
     os.dup2(complaints, 2)
-    for descriptor in kept:
-        os.dup2(descriptor, KEPT)
-    for descriptor in given:
+    for descriptor in (folder, out, complaints):
         os.close(descriptor)
+    words = list(start.words)
+    for descriptor in kept:
+        os.set_inheritable(descriptor, True)
+        words = [word.replace(KEPT, str(descriptor)) for word in words]
     for name, value in start.environment.items():
         if value is None:
             del os.environ[name]
         else:
             os.environ[name] = value
-    code: int = import_module(start.modules[-1]).main(list(start.words))
+    code: int = import_module(start.modules[-1]).main(words)
     if not start.name:
         sys.stdout.flush()
         os._exit(code)  # the usual end of Python takes as long as a short program

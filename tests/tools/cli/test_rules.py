@@ -258,3 +258,16 @@ def test_a_token_that_is_lost_or_open_to_all_gets_a_word(tmp_path):
 def test_a_closed_input_is_named(notes):
     done = shell("<&-", "put", "k", "--dir", str(notes))
     assert done.returncode == 3 and b"standard input cannot be read" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_cluster_starts_with_fewer_than_a_hundred_files(tmp_path):
+    words = ["up", "--detach", "--ctrl-peers=1", "--groups=1", "--replicas=1", "--dir", tmp_path]
+    command = ["sh", "-c", 'ulimit -n 96; exec "$@"', "sh", sys.executable, "-m", "shardkv", *words]
+    try:
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+        assert done.returncode == 0, done.stderr
+        assert call("put", "k", "v", "--dir", tmp_path).exit_code == 0
+    finally:
+        call("down", "--dir", tmp_path)
