@@ -474,6 +474,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         client = controller_client(rpc, manifest.controllers)
         groups = _first_groups(manifest)
         if (await client.query()).num == 0:
+            await self._need_space(rpc, manifest)
             self.tell(
                 f"the first configuration: {'groups' if len(groups) > 1 else 'group'} {', '.join(map(str, groups))}"
             )
@@ -481,10 +482,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         write_manifest(self.folder, replace(manifest, published=True))
 
     async def _short_of_space(self, rpc: RpcClient) -> str:
-        """The peers that accept no puts because their disks are full, as the end of a sentence. "" if there are none."""
+        """The peers that accept no puts because their disks or maps are full, as the end of a sentence, or ""."""
         statuses = await peer_statuses(rpc, self.addresses())
         short = [name for name, status in statuses.items() if status["no_space"]]
-        return f", low on space: {', '.join(short)}" if short else ""
+        return f", low on space: {', '.join(short)}; {short[0]}: {statuses[short[0]]['health']}" if short else ""
+
+    async def _need_space(self, rpc: RpcClient, manifest: Manifest) -> None:
+        """Raise `ClusterError` if no controller could store the first configuration."""
+        statuses = await peer_statuses(rpc, self.addresses(0))
+        if len(statuses) == len(manifest.controllers) and all(status["no_space"] for status in statuses.values()):
+            raise ClusterError(f"the cluster cannot be used{await self._short_of_space(rpc)}")
 
     async def down(self) -> list[str]:
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are

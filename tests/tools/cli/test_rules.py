@@ -271,3 +271,17 @@ def test_a_cluster_starts_with_fewer_than_a_hundred_files(tmp_path):
         assert call("put", "k", "v", "--dir", tmp_path).exit_code == 0
     finally:
         call("down", "--dir", tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_up_says_at_once_why_the_controllers_have_no_space(tmp_path, monkeypatch):
+    async def short(rpc, addresses):
+        return {name: {"no_space": True, "health": "its map has 33 MiB left"} for name in addresses}
+
+    monkeypatch.setattr("shardkv.tools.cluster.local.peer_statuses", short)
+    try:
+        done = call("up", "--detach", "--ctrl-peers=1", "--groups=1", "--replicas=1", "--dir", tmp_path)
+        assert done.exit_code == 3 and "its map has 33 MiB left" in done.stderr and "after" not in done.stderr
+    finally:
+        call("down", "--dir", tmp_path)
