@@ -28,6 +28,7 @@ from typing import Any, Literal, Self
 import trio
 
 from shardkv.client.api import DEADLINE_S, Client, SyncClient, in_use, make_group_client
+from shardkv.client.opening import only_async_with
 from shardkv.client.session import get_result
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.machine.kv_machine import DUE, KvMachine, kvsrv_tables
@@ -67,8 +68,12 @@ def check_place(folder: Path) -> None:
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a folder")
     names = {path.name for path in folder.iterdir() if not path.name.startswith(".")}
-    if MANIFEST_FILE in names or {"log", STATE} <= names:
+    if MANIFEST_FILE in names:
         raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
+    if {"log", STATE} <= names:
+        raise Refused(
+            f"{folder} belongs to a cluster, as one peer: give the cluster's directory to --dir or shardkv.connect"
+        )
     others = names - {STATE + TEMPORARY_SUFFIX, "lost+found"}
     if others and STATE not in names:
         raise Refused(f"{folder} has other files, such as {min(others)!r:.60}: give a new folder")
@@ -313,6 +318,7 @@ def _unopened(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Cli
     return server, client
 
 
+@only_async_with
 @asynccontextmanager
 async def open(folder: str | os.PathLike[str], *, deadline_s: float | None = DEADLINE_S) -> AsyncIterator[Client]:
     """Open the store in a folder, on Trio or asyncio: `async with shardkv.open("notes") as kv`. If the folder does not

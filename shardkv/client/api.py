@@ -44,6 +44,7 @@ from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.group_caller import GroupCaller, after_a_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.lock import Lock, SyncLock
+from shardkv.client.opening import only_async_with
 from shardkv.client.router import (
     QUERY,
     QUERY_FIELDS,
@@ -642,6 +643,7 @@ def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
 
 
 @_also_addresses
+@only_async_with
 @asynccontextmanager
 async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
     """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.
