@@ -16,13 +16,13 @@ from tests.surface.names import commands
 
 KINDS = ("missing", "unreadable", "foreign", "empty")
 
-MAKE_THEIR_OWN = {"shardkv up", "shardkv inspect import"}
+MAKE_THEIR_OWN = {"shardkv up", "shardkv inspect import", "shardkv restore"}
 """Their `--dir` or DIR need not exist."""
 
 WORDS = {"peer_name": "server-1-0", "peer": "server-1-0", "request": "00" * 16, "command": "true"}
 """Values for required parameters, by their names. The others get one by their type."""
 
-MORE = {"shardkv watch": ["key"]}
+MORE = {"shardkv watch": ["key"], "shardkv recover": ["--empty"]}
 """What a command requires without declaring it."""
 
 
