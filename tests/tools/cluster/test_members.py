@@ -96,6 +96,9 @@ def test_a_client_follows_a_group_and_controllers_whose_only_peers_are_exchanged
     assert (cluster.folder / "server-1-0.removed").is_dir() and not (cluster.folder / "server-1-0.toml").exists()
     verdict = judge([cluster.folder])
     assert verdict.result == "fine", verdict.findings
+    (cluster.folder / "server-1-0.removed").rename(cluster.folder / "server-1-0")  # as it stays on another machine
+    verdict = judge([cluster.folder])
+    assert verdict.result == "fine" and any("was removed" in one.text for one in verdict.findings), verdict.findings
 
 
 @pytest.mark.slow
