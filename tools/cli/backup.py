@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.settings import Manifest
 
 SHOW_S = 0.2
+CLEAR = "\r\x1b[K"
 SHAPE = ("ctrl_peers", "groups", "replicas", "shards")
 USUAL_SHAPE = (3, 2, 3, 12)
 
@@ -46,13 +47,20 @@ def counter() -> Iterator[Progress]:
         done[step] = done.get(step, 0) + size
         if shows and time.monotonic() >= shown_at + SHOW_S:
             shown_at = time.monotonic()
-            click.echo(f"\r\x1b[K  {step}: {done[step] / 1e6:,.0f} MB\r", err=True, nl=False, color=True)
+            click.echo(f"{CLEAR}  {step}: {done[step] / 1e6:,.0f} MB", err=True, nl=False, color=True)
 
     try:
         yield progress
     finally:
         if shown_at:
-            click.echo("\r\x1b[K", err=True, nl=False, color=True)
+            click.echo(CLEAR, err=True, nl=False, color=True)
+
+
+def _tell(line: str) -> None:
+    """As `tell`, over the line of a `counter`."""
+    if sys.stderr.isatty():
+        click.echo(CLEAR, err=True, nl=False, color=True)
+    tell(line)
 
 
 def _given(*options: str) -> list[str]:
@@ -197,7 +205,7 @@ def _into_cluster(
 
     shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
     Layout(**shape)  # wrong numbers are refused before the file is read
-    cluster, manifest, deadline_s = LocalCluster(folder, tell), read_manifest(folder), options["deadline"]
+    cluster, manifest, deadline_s = LocalCluster(folder, _tell), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_cluster(folder, manifest, options)
     with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
