@@ -47,6 +47,8 @@ from shardkv.raftlog.types import (
 
 VOTE_BEHIND = 11
 """The tag of a `VoteReply` with `behind`."""
+HEARTBEAT_NEEDED = 12
+"""The tag of a `Heartbeat` with `needed`."""
 
 MAX_INT = 1 << 63
 """All integers must be below this."""
@@ -311,8 +313,8 @@ def encode_message(message: Message) -> list[Any]:
             return [3, term, pack_log_id(prev), packed, commit, context]
         case AppendReply(term, match, prev_index, hint, conflict_term, context, counts):
             return [4, term, match, prev_index, hint, conflict_term, context, counts]
-        case Heartbeat(term, commit, context, keep_from, idle, time_ms):
-            return [5, term, commit, context, keep_from, idle, time_ms]
+        case Heartbeat(term, commit, context, keep_from, idle, time_ms, needed):
+            return [HEARTBEAT_NEEDED if needed else 5, term, commit, context, keep_from, idle, time_ms]
         case HeartbeatReply(term, match, context, counts, no_space, needs_snapshot, received):
             return [6, term, match, context, counts, no_space, needs_snapshot, received]
         case TransferNow(term):
@@ -368,6 +370,10 @@ def _vote_reply(t: Any, granted: Any, pre: Any, time_ms: Any, wall_ms: Any, behi
     return VoteReply(_int(t), _bool(granted), _bool(pre), _int(time_ms), _int(wall_ms), behind)
 
 
+def _heartbeat(t: Any, commit: Any, context: Any, first: Any, idle: Any, time_ms: Any, needed: bool = False) -> Message:
+    return Heartbeat(_int(t), _int(commit), _int(context), _int(first), _bool(idle), _int(time_ms), needed)
+
+
 def _heartbeat_reply(
     t: Any, match: Any, context: Any, counts: Any, no_space: Any, needs_snapshot: Any, received: Any
 ) -> Message:
@@ -396,12 +402,8 @@ _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
     VOTE_BEHIND: (5, partial(_vote_reply, behind=True)),
     3: (5, _append_entries),
     4: (7, _append_reply),
-    5: (
-        6,
-        lambda t, commit, context, first, idle, time_ms: Heartbeat(
-            _int(t), _int(commit), _int(context), _int(first), _bool(idle), _int(time_ms)
-        ),
-    ),
+    5: (6, _heartbeat),
+    HEARTBEAT_NEEDED: (6, partial(_heartbeat, needed=True)),
     6: (7, _heartbeat_reply),
     7: (1, lambda t: TransferNow(_int(t))),
     8: (9, _snapshot_chunk),

@@ -348,6 +348,7 @@ class GroupWitness:
         may believe that it went back."""
         self._went_back: dict[PeerId, tuple[int, int]] = {}  # peer -> (boot, how often it has believed that since)
         self._seen: dict[tuple[PeerId, int], int] = {}  # (peer, boot) -> compared up to this index
+        self._voters = (0, 0)  # the highest commit index, and the number of voters there
 
     def observe(self, core: RaftCore) -> None:
         """Check a core after a step: one leader per term, no committed entry changes, and each leader has all
@@ -355,6 +356,8 @@ class GroupWitness:
         state = core.state
         if state.forked:
             raise _broken(core, state.forked)
+        if state.commit > self._voters[0]:
+            self._voters = state.commit, len(state.committed_membership.voters)
         if state.times_gone_back:
             self._check_went_back(core)
         if isinstance(state.role, Leader) and self.leaders.get(state.term) != state.me:
@@ -385,7 +388,7 @@ class GroupWitness:
             raise _broken(core, "it believes that it went back in time, but nobody has put it back")
         self._went_back[state.me] = count
         owed = self.put_back.get(state.me)
-        spare = state.membership.quorum < len(state.membership.voters)
+        spare = min(len(state.membership.voters), self._voters[1]) > 2  # the group may have shrunk since the copy
         if owed is not None and spare and state.electable and state.stable_id() < owed:
             raise _broken(core, f"it knows that it went back in time, and may vote without {owed}")
 

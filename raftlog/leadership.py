@@ -33,6 +33,7 @@ from shardkv.raftlog.state import (
 from shardkv.raftlog.types import (
     MAX_ENTRY_BYTES,
     NO_MAJORITY,
+    OPERATIONS_LEVEL,
     Entry,
     EntryKind,
     LogId,
@@ -381,8 +382,17 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
     """The commit index in a heartbeat is never beyond what the peer has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
     for peer, progress in to:
+        needed = _is_needed(state, peer)
         commit = min(state.commit, progress.match)
-        state.send(peer, Heartbeat(state.term, commit, context, leader.keep_from, idle, time_ms))
+        state.send(peer, Heartbeat(state.term, commit, context, leader.keep_from, idle, time_ms, needed))
+
+
+def _is_needed(state: CoreState, peer: PeerId) -> bool:
+    """See `Heartbeat.needed`. A learner may be a voter by the time it gets this, and a change may still be truncated."""
+    members = state.membership
+    if len(members.voters) > 2 or members.level < OPERATIONS_LEVEL:
+        return False
+    return len({peer, *members.voting, *state.committed_membership.voting}) <= 2
 
 
 def new_context(leader: Leader, now: float) -> int:

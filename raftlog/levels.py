@@ -17,6 +17,7 @@ higher one.
                                       transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.protocol`);
                                       members come and go; a membership may name the next number
                                       (`shardkv.raftlog.member_rules`);
+                                      a heartbeat says if its group is one of two (`shardkv.raftlog.rollback`);
                                       controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies

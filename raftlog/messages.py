@@ -90,6 +90,8 @@ class Heartbeat:
     """The group is idle: the next heartbeat comes after `idle_heartbeat_s`."""
     time_ms: int = 0
     """The group's time (`shardkv.raftlog.group_clock`)."""
+    needed: bool = False
+    """From level 4 on: the group has no majority without the receiver (`shardkv.raftlog.rollback`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,7 +30,8 @@ Why this is enough: let R be the peer, and Q the majority without R that has E. 
 back. So no later leader had been elected by then, with or without R's vote, and all that R has acknowledged is before
 E. A candidate that R has voted for does not have E. It needs a vote from a member of Q, which refuses. (This is the
 argument for a replaced disk, `shardkv.raftlog.membership`.) In a group of two there is no Q, and none is needed: each
-majority has the other peer, which has forgotten nothing. There the peer is only filled again.
+majority has the other peer, which has forgotten nothing. There the peer is only filled again. The group may have grown or
+shrunk since the copy was made, so from level 4 on the leader's heartbeats say which case it is (`Heartbeat.needed`).
 
 **The old tail** of a copy may differ from the leader's log, and be longer than a heartbeat's `commit`. A follower commits
 only what it has compared with this leader's log, or what ends with an entry of the leader's term (`follower.on_heartbeat`).
@@ -59,7 +60,7 @@ from __future__ import annotations
 
 from shardkv.raftlog import leadership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, HeartbeatReply, SnapshotReply
-from shardkv.raftlog.state import CoreState, Leader, Progress
+from shardkv.raftlog.state import CoreState, Follower, Leader, Progress
 from shardkv.raftlog.types import ZERO, Entry, LogId, Mode, PeerId
 
 WENT_BACK = "went back in time"
@@ -79,9 +80,17 @@ def go_back(state: CoreState) -> None:
     state.times_gone_back += 1
     state.mark(WENT_BACK)
     state.note(WENT_BACK)
-    if state.membership.quorum < len(state.membership.voters) or not state.membership.voters:
+    if not _is_needed(state):
         state.mode, state.recover_to = Mode.RECOVERING, ZERO
         state.durability.hard_changed()
+
+
+def _is_needed(state: CoreState) -> bool:
+    """The group has no majority without this peer. Its own membership is as old as its disk, so the leader's word counts."""
+    role, members = state.role, state.membership
+    if isinstance(role, Follower) and role.needed is not None:
+        return role.needed
+    return members.quorum == len(members.voters)
 
 
 def on_lacking(state: CoreState, acknowledged: LogId) -> None:

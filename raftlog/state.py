@@ -38,6 +38,8 @@ class Follower:
     match: int = 0
     idle_until: float = float("-inf")
     """The group is idle, and the leader is silent until then."""
+    needed: bool | None = None
+    """`Heartbeat.needed` of this leader's last heartbeat. None if it has not said."""
 
 
 @dataclass(slots=True)
