@@ -13,6 +13,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +23,19 @@ from shardkv.tools.simnet.standins import answers_for
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
+    from shardkv.tools.simnet.moments import Moments
 
 CALLS = frozenset({"execute", "executemany", "executescript", "commit", "__exit__"})
 """The methods before which a crash may come."""
+TAKE_CALLBACKS = (
+    "create_function",
+    "create_collation",
+    "set_authorizer",
+    "set_progress_handler",
+    "set_trace_callback",
+    "backup",
+)
+TAKE_AGGREGATES = ("create_aggregate", "create_window_function")
 
 
 def _optional(name: str) -> Any:
@@ -114,13 +125,68 @@ class _Watched:
             _last_look(host, self)
 
 
+def _as_callback(moments: Moments, function: Any, *, makes_aggregate: bool = False) -> Any:
+    """The same function, in which no crash strikes. SQLite goes on after it whatever it raises, so it must not be closed."""
+
+    def callback(*args: Any) -> Any:
+        moments.callbacks += 1
+        try:
+            result = function(*args)
+        finally:
+            moments.callbacks -= 1
+        return _Aggregate(moments, result) if makes_aggregate else result
+
+    return callback
+
+
+class _Aggregate:
+    """An object of the program whose methods SQLite calls."""
+
+    def __init__(self, moments: Moments, real: Any) -> None:
+        self._moments, self._real = moments, real
+
+    def __getattr__(self, name: str) -> Any:
+        return _as_callback(self._moments, getattr(self._real, name))
+
+
+def _taking_callbacks(name: str) -> Any:
+    """A method of `_Watched`."""
+
+    def method(self: Any, *args: Any, **options: Any) -> Any:
+        def marked(value: Any) -> Any:
+            if host is None or not callable(value) or isinstance(value, sqlite3.Connection):
+                return value
+            return _as_callback(host._moments, value, makes_aggregate=name in TAKE_AGGREGATES)
+
+        __tracebackhide__ = True
+        host = vars(self).get("_simulated_host")
+        real = getattr(super(_Watched, self), name)
+        return real(*map(marked, args), **{key: marked(value) for key, value in options.items()})
+
+    return method
+
+
+for _name in (*TAKE_CALLBACKS, *TAKE_AGGREGATES):
+    setattr(_Watched, _name, _taking_callbacks(_name))
+
+
+@cache
+def _watched(factory: Any) -> Any:
+    """The class of connections that a program has asked for, with `_Watched` among its bases."""
+    if factory is sqlite3.Connection:
+        return _Connection
+    if not isinstance(factory, type) or not issubclass(factory, sqlite3.Connection) or issubclass(factory, _Watched):
+        return factory
+    return type(factory.__name__, (factory, _Connection), {"__module__": factory.__module__})
+
+
 def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
     this_host()
-    if len(args) > 5 and args[5] is sqlite3.Connection:
-        args = (*args[:5], _Connection, *args[6:])
-    elif len(args) <= 5 and options.get("factory", sqlite3.Connection) is sqlite3.Connection:
-        options["factory"] = _Connection
+    if len(args) > 5:
+        args = (*args[:5], _watched(args[5]), *args[6:])
+    else:
+        options["factory"] = _watched(options.get("factory", sqlite3.Connection))
     connection = call(*args, **options)
     if file := _pragma(connection, "database_list")[0][2]:
         name = os.fsdecode(args[0] if args else options["database"])

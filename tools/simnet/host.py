@@ -16,7 +16,7 @@ import trio
 from outcome import Outcome, acapture
 
 from shardkv.tools.simnet import tasks
-from shardkv.tools.simnet.current import HOST, NotSimulated, playing
+from shardkv.tools.simnet.current import HOST, NotSimulated, playing, refuse
 from shardkv.tools.simnet.doubts import Doubts
 from shardkv.tools.simnet.files import Folder
 from shardkv.tools.simnet.handles import Handles
@@ -230,6 +230,7 @@ class Host:
         so the other sides soon know."""
         __tracebackhide__ = True
         if self._running:
+            self._check_it_can_end()
             self._becomes("killed", f"is killed{self._moments.where}")
             claims = self._end()
             for end in list(self._ends):
@@ -244,6 +245,7 @@ class Host:
         for the old connections with a reset. What was not synced to its disk is there, or not, or in part."""
         __tracebackhide__ = True
         if self.up:
+            self._check_it_can_end()
             self._becomes("off", f"crashes{self._moments.where}")
             claims = self._end()
             for end in self._ends:
@@ -256,6 +258,13 @@ class Host:
             self.up = False
             self._lose_files()
             self._warn(self._doubts.at_crash(self.name))
+
+    def _check_it_can_end(self) -> None:
+        __tracebackhide__ = True
+        if self._moments.callbacks:
+            raise refuse(
+                f"the end of {self.name} inside of a callback of SQLite", "end it before or after the statement"
+            )
 
     def _lose_files(self) -> None:
         __tracebackhide__ = True

@@ -56,6 +56,8 @@ class Moments:
         self._rng = host._world.rng("moments", host.name)
         self.trap: _Trap | None = None
         self.uses_files = False
+        self.callbacks = 0
+        """How many functions run that SQLite has called."""
         self.has_sent = False
         self.slow: bool | None = None
         self.busy_until_s = 0.0
@@ -94,6 +96,7 @@ class Moments:
         """A program is at such a moment. Raises `HostDown` if it ends here."""
         if (
             (trap := self.trap) is not None
+            and not self.callbacks
             and tasks.runs_below(self._host._root)
             and trap.rng.random() < weight * trap.chance
         ):

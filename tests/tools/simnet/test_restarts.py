@@ -1,0 +1,91 @@
+"""What a host's end does to callbacks of databases, to maps, to handlers of `logging`, and to state that is hard to see."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import lmdb
+import pytest
+import trio
+
+from shardkv.testing import NotSimulated
+from tests.tools.simnet.test_crashes import play, stories
+
+
+def log(*args):
+    Path("log").write_text("a line")
+
+
+class Aggregate:
+    __init__ = step = inverse = value = finalize = log
+
+
+class OwnConnection(sqlite3.Connection):
+    pass
+
+
+def in_an_aggregate(db):
+    db.create_aggregate("f", 1, Aggregate)
+    db.create_window_function("g", 1, Aggregate)
+    db.execute("SELECT f(a) FROM t").fetchall()
+    db.execute("SELECT g(a) OVER (ROWS 1 PRECEDING) FROM t").fetchall()
+
+
+def in_a_backup(db):
+    with closing(sqlite3.connect("copy")) as copy:
+        db.backup(copy, pages=1, progress=log)
+
+
+def in_lmdb(db):
+    with lmdb.open("lmdb") as environment, environment.begin(write=True) as txn:
+        txn.cursor().putmulti((b"key", log() or b"1") for _ in range(3))
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda db: db.set_trace_callback(log),
+        lambda db: db.set_progress_handler(log, 5),
+        lambda db: db.set_authorizer(lambda *args: log() or sqlite3.SQLITE_OK),
+        lambda db: db.create_function("f", 1, func=log) or list(db.execute("SELECT f(a) FROM t")),
+        lambda db: (
+            db.create_collation("c", lambda *args: log() or 0) or db.execute("SELECT a FROM t ORDER BY a COLLATE c")
+        ),
+        lambda db: setattr(db, "row_factory", log),
+        lambda db: setattr(db, "text_factory", log),
+        lambda db: db.executemany("INSERT INTO t VALUES (?)", ((log(),) for _ in range(3))),
+        in_an_aggregate,
+        in_a_backup,
+        in_lmdb,
+    ],
+)
+def test_a_database_is_not_closed_while_it_calls_back(use) -> None:
+    """The interpreter would crash."""
+
+    async def program():
+        with closing(sqlite3.connect("db", factory=OwnConnection)) as db:
+            assert isinstance(db, OwnConnection)
+            db.executescript("CREATE TEMP TABLE t (a); INSERT INTO t VALUES ('a'), ('b')")
+            while True:
+                use(db)
+                list(db.execute("SELECT a FROM t LIMIT 2"))
+                await trio.sleep(0.4)
+
+    assert any("crashes" in text for text in stories(program, seeds=1))
+
+
+@pytest.mark.parametrize("how", ["kill", "crash"])
+def test_the_test_cannot_end_a_host_in_a_callback_of_sqlite(how) -> None:
+    async def main(world):
+        async def program():
+            with closing(sqlite3.connect("db")) as db:
+                db.set_trace_callback(lambda text: getattr(host, how)())
+                db.execute("CREATE TABLE t (a)")
+
+        host = world.host("a", program)
+        await trio.sleep(1)
+
+    with pytest.raises(NotSimulated, match="the end of a inside of a callback of SQLite"):
+        play(main)
