@@ -7,10 +7,12 @@ import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from shardkv.tools.simnet.current import for_real
+from shardkv.tools.simnet.leftovers import close_leftovers
 
 MOST_RESERVED = 32
 """How many numbers of closed descriptors stay taken. Who has kept one gets an error then, and not the file of another."""
@@ -36,8 +38,9 @@ class Handles:
         self._descriptors.pop(fd, None)
         self._reserved.pop(fd, None)
 
-    def drop(self) -> None:
-        """The programs are killed. What they had not handed to the system is lost."""
+    def drop(self, folder: Path) -> None:
+        """The programs of the host with this folder are killed. What they had not handed to the system is lost."""
+        had_databases = bool(self.databases)
         for database, close in list(self.databases.items()):
             close(database)
         self.databases.clear()
@@ -50,6 +53,8 @@ class Handles:
                         _unlock(raw.fileno())
                     raw.close()
             self.files.clear()
+            if had_databases or any(folder.iterdir()):
+                close_leftovers(folder)
             for fd in _still_open(self._descriptors):
                 _unlock(fd)
                 nothing = os.open(os.devnull, os.O_PATH)

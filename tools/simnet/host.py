@@ -294,7 +294,7 @@ class Host:
         self._claims.clear()
         self._end_tasks(self._world._spawn)
         self._moments.end()
-        self._handles.drop()
+        self._handles.drop(self.folder)
         self._current_folder = str(self.folder)
         self._world._clock.at_host = None
         return claims

@@ -23,6 +23,8 @@ from shardkv.tools.simnet.current import NotSimulated
 
 TAKES_TUPLE_AND_DICT = 0x1 | 0x2
 """METH_VARARGS and METH_KEYWORDS."""
+ANY_BUFFER = 0x11C
+"""PyBUF_FULL_RO."""
 
 
 class _Definition(ctypes.Structure):
@@ -46,6 +48,8 @@ _new_function = _api("PyCFunction_NewEx", py_object, c_void_p, c_void_p, c_void_
 _keep = _api("Py_IncRef", None, py_object)
 _let_go = _api("Py_DecRef", None, py_object)
 _type_modified = _api("PyType_Modified", None, py_object)
+_get_buffer = _api("PyObject_GetBuffer", c_int, py_object, c_void_p, c_int)
+_release_buffer = _api("PyBuffer_Release", None, c_void_p)
 _CALL = ctypes.cast(_api("PyObject_Call", None), c_void_p).value
 
 _definitions: dict[int, _Definition] = {}
@@ -102,6 +106,15 @@ def set_in_class(cls: type, name: str, value: Any) -> None:
     (space,) = gc.get_referents(vars(cls))
     space[name] = value
     _type_modified(cls)
+
+
+def address_of(buffer: Any) -> int:
+    """Where the bytes of a `memoryview` or the like are. They are not read."""
+    view = (c_void_p * 16)()  # room for a `Py_buffer`, which begins with the address
+    _get_buffer(buffer, view, ANY_BUFFER)
+    address = int(view[0] or 0)
+    _release_buffer(view)
+    return address
 
 
 class BoundMethods:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import mmap
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -11,7 +13,7 @@ import pytest
 import trio
 
 from shardkv.testing import NotSimulated
-from tests.tools.simnet.test_crashes import play, stories
+from tests.tools.simnet.test_crashes import play, restarted, stories
 
 
 def log(*args):
@@ -89,3 +91,53 @@ def test_the_test_cannot_end_a_host_in_a_callback_of_sqlite(how) -> None:
 
     with pytest.raises(NotSimulated, match="the end of a inside of a callback of SQLite"):
         play(main)
+
+
+def mapped():
+    with Path("data").open("r+b") as file:
+        return mmap.mmap(file.fileno(), 0)
+
+
+@pytest.mark.parametrize(
+    ("opens", "write"),
+    [
+        (mapped, lambda data: data.write(b"2")),
+        (lambda: memoryview(mapped())[:1], lambda data: data.__setitem__(0, 50)),
+        (lambda: io.FileIO("data", "r+"), lambda data: data.write(b"2")),
+    ],
+)
+def test_a_dead_program_writes_to_no_map_and_no_raw_file(opens, write) -> None:
+    async def program():
+        if not Path("data").exists():
+            Path("data").write_bytes(b"1")
+            data = opens()
+            try:
+                await trio.sleep_forever()
+            finally:
+                write(data)
+
+    assert restarted(program, how="kill") == {"data": b"1"}
+
+
+def test_a_dead_program_cannot_read_the_memory_of_lmdb_and_a_living_one_can() -> None:
+    seen = {}
+
+    async def program(name):
+        with lmdb.open(str(Path("lmdb").resolve())) as environment:
+            with environment.begin(write=True) as txn:
+                txn.put(b"key", b"1")
+            with environment.begin(buffers=True) as txn:
+                value = txn.get(b"key")
+                try:
+                    await trio.sleep(2)
+                finally:
+                    seen[name] = bytes(value)
+
+    async def main(world):
+        host, _ = (world.host(name, program, name) for name in "ab")
+        await trio.sleep(1)
+        host.crash()
+        await trio.sleep(2)
+
+    play(main)
+    assert seen == {"b": b"1"}
