@@ -19,7 +19,7 @@ from functools import _lru_cache_wrapper, cache, partial
 from io import BytesIO, StringIO
 from itertools import count, islice
 from pathlib import Path
-from types import CodeType, FrameType, FunctionType, MethodType, ModuleType
+from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from shardkv.tools.simnet.own_code import is_installed, is_tool
@@ -30,7 +30,7 @@ MOST_COMPARED = 100_000
 """How many objects make a fingerprint. Of the containers beyond that, only the lengths count."""
 ATOMS = frozenset({int, float, complex, bool, str, bytes, type(None)})
 CONTAINERS = (list, tuple, set, frozenset, deque)
-HOLDERS = ("types", "collections", "queue", "argparse", "weakref")
+HOLDERS = ("types", "collections", "queue", "argparse", "weakref", "_thread")
 """The standard modules whose objects hold a program's data in their attributes."""
 
 
@@ -230,6 +230,10 @@ class ModuleState:
             return thing.closed or thing.getvalue(), ()
         if kind is _lru_cache_wrapper:
             return None, self._cached(thing)
+        if kind is FunctionType and self._is_own(thing.__globals__.get("__name__")):
+            return kind, thing.__closure__ or ()
+        if kind is CellType:
+            return kind, gc.get_referents(thing)
         if issubclass(kind, type | ModuleType | FunctionType):
             return kind, ()
         if self._is_own(kind.__module__) or kind.__module__ in HOLDERS or issubclass(kind, Mapping):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import mmap
 import sqlite3
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -141,3 +142,46 @@ def test_a_dead_program_cannot_read_the_memory_of_lmdb_and_a_living_one_can() ->
 
     play(main)
     assert seen == {"b": b"1"}
+
+
+def remembers(function):
+    known = []
+
+    def wrapper():
+        known.append(function())
+
+    return wrapper
+
+
+@remembers
+def decorated():
+    return 1
+
+
+def new_counter():
+    number = 0
+
+    def count():
+        nonlocal number
+        number += 1
+
+    return count
+
+
+COUNTER, LOCAL = new_counter(), threading.local()
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda: decorated(), "decorated"),
+        (lambda: COUNTER(), "COUNTER"),
+        (lambda: setattr(LOCAL, "a", object()), "LOCAL"),
+    ],
+)
+def test_state_in_a_closure_or_a_thread_local_is_named(change, name) -> None:
+    async def program():
+        change()
+
+    with pytest.raises(NotSimulated, match=f"keeps in [^,]*{name} is still there"):
+        restarted(program, strict=True)
