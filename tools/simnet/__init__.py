@@ -8,7 +8,7 @@
     disk, files    what a crash leaves of a host's files: the model, and the real folder
     file_calls, name_calls, places, databases    what programs see of them
     moments  where a crash strikes, and how long a sync takes
-    handles, leftovers    what is closed when a program ends
+    handles, leftovers, log_handlers    what is closed when a program ends
     doubts, module_state, own_code    why a crash may lose less than a real one
     virtual_time   the clock of a world
     clocks   clocks of hosts that run too fast or too slow

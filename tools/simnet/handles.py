@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import logging
 import os
 import stat
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from weakref import WeakKeyDictionary
 
 from shardkv.tools.simnet.current import for_real
 from shardkv.tools.simnet.leftovers import close_leftovers
+from shardkv.tools.simnet.log_handlers import release
 
 MOST_RESERVED = 32
 """How many numbers of closed descriptors stay taken. Who has kept one gets an error then, and not the file of another."""
@@ -25,6 +27,7 @@ class Handles:
         self.files: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
         self.databases: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
         """Each with what closes it, without a commit."""
+        self.log_handlers: list[tuple[logging.Logger, logging.Handler]] = []
         self._descriptors: dict[int, os.stat_result] = {}
         self._reserved: dict[int, os.stat_result] = {}
 
@@ -45,7 +48,8 @@ class Handles:
             close(database)
         self.databases.clear()
         with for_real():
-            for file in list(self.files):
+            release(self.log_handlers, files := list(self.files))
+            for file in files:
                 with suppress(OSError, ValueError):
                     inner = getattr(file, "buffer", file)
                     raw = getattr(inner, "raw", inner)
@@ -53,7 +57,7 @@ class Handles:
                         _unlock(raw.fileno())
                     raw.close()
             self.files.clear()
-            if had_databases or any(folder.iterdir()):
+            if had_databases or any(folder.glob("*")):
                 close_leftovers(folder)
             for fd in _still_open(self._descriptors):
                 _unlock(fd)
@@ -65,7 +69,8 @@ class Handles:
 
     def close(self) -> None:
         """The world has ended, and the programs with it, in good order."""
-        for file in list(self.files):
+        release(self.log_handlers, files := list(self.files))
+        for file in files:
             with suppress(OSError, ValueError):
                 file.close()
         _close({**self._descriptors, **self._reserved})

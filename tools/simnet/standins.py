@@ -12,6 +12,7 @@ import _socket
 import _thread
 import contextvars
 import functools
+import logging
 import os
 import platform
 import random
@@ -31,6 +32,7 @@ import trio
 import trio.testing
 
 from shardkv.tools.simnet.current import host_or_none, refuse
+from shardkv.tools.simnet.log_handlers import add_handler
 from shardkv.tools.simnet.redirects import Redirect, copy_of
 from shardkv.tools.simnet.sockets import FIRST_FD, RealSocket, Socket, TrioSocket, socket_pair
 
@@ -290,6 +292,7 @@ ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
         "__init__",
         _refused(RealSocket.__init__, "a real socket", "use socket.socket() as it is in the world"),
     ),
+    (logging.Logger, "addHandler", add_handler),
     (tempfile, "_name_sequence", None),
     (uuid, "_generate_time_safe", None),
     *((uuid, name, None) for name in vars(uuid) if name.startswith("_last_")),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import mmap
 import sqlite3
 import threading
@@ -185,3 +186,25 @@ def test_state_in_a_closure_or_a_thread_local_is_named(change, name) -> None:
 
     with pytest.raises(NotSimulated, match=f"keeps in [^,]*{name} is still there"):
         restarted(program, strict=True)
+
+
+@pytest.mark.parametrize("before", [False, True])
+def test_a_restarted_program_logs_to_its_file_and_leaves_no_closed_one(before, capsys) -> None:
+    logger = logging.Logger("of a program")
+
+    async def program():
+        if not logger.handlers:
+            logger.addHandler(logging.FileHandler("log"))
+        logger.error("starts")
+
+    async def main(world):
+        host = world.host("a", program)
+        if before:
+            logger.addHandler(logging.FileHandler(host.folder / "log", delay=True))
+        await trio.sleep(1)
+        host.restart()
+        await trio.sleep(1)
+        return (host.folder / "log").read_text()
+
+    assert play(main) == "starts\n" * 2
+    assert [handler.stream for handler in logger.handlers] == [None] * before and not capsys.readouterr().err
