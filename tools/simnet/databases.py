@@ -84,18 +84,30 @@ def _sqlite_files(file: str) -> list[str]:
 def _last_look(host: Host, connection: Any) -> None:
     """Before it is closed: which files it has attached, and whether it has synced its commits."""
     with suppress(sqlite3.Error):
-        if not connection.total_changes:
-            return
         connection.set_trace_callback(None)
         connection.set_authorizer(None)
         _pragma(connection, "busy_timeout = 0")
-        files = [file for _, _, file in _pragma(connection, "database_list")]
-        for file in filter(None, files[1:]):
-            _keeps(host, *_sqlite_files(file))
-        level = _pragma(connection, "synchronous")[0][0]
-        if files[0] and (level == 0 or (level == 1 and _pragma(connection, "journal_mode")[0][0] == "wal")):
-            how = "synchronous = NORMAL in WAL mode" if level else "synchronous = OFF"
-            host._doubts.unsynced[f"{place_of(host, files[0]).path} with {how}"] = None
+        databases = [database for database in _pragma(connection, "database_list") if database[2]]
+        for number, _, file in databases:
+            if number:
+                _keeps(host, *_sqlite_files(file), writes=bool(connection.total_changes) or _is_inside(host, file))
+        for _, name, file in databases if connection.total_changes else ():
+            if how := _unsafe_setting(connection, name):
+                host._doubts.unsynced[f"{place_of(host, file).path} with {how}"] = None
+
+
+def _is_inside(host: Host, file: str) -> bool:
+    return place_of(host, os.path.realpath(file)).folder is host._disk
+
+
+def _unsafe_setting(connection: Any, database: str) -> str:
+    """With which a real crash may lose commits, or damage the file. Empty if there is none."""
+    quoted = '"' + database.replace('"', '""') + '"'
+    if (level := _pragma(connection, f"{quoted}.synchronous")[0][0]) == 0:
+        return "synchronous = OFF"
+    if (journal := _pragma(connection, f"{quoted}.journal_mode")[0][0]) in ("off", "memory"):
+        return f"journal_mode = {journal.upper()}"
+    return "synchronous = NORMAL in WAL mode" if (level, journal) == (1, "wal") else ""
 
 
 def _drop_connection(connection: Any) -> None:

@@ -16,6 +16,7 @@ import trio
 
 from shardkv.testing import NotSimulated
 from tests.tools.simnet.test_crashes import play, restarted, stories
+from tests.tools.simnet.test_files import after_crash
 
 
 def log(*args):
@@ -208,3 +209,24 @@ def test_a_restarted_program_logs_to_its_file_and_leaves_no_closed_one(before, c
 
     assert play(main) == "starts\n" * 2
     assert [handler.stream for handler in logger.handlers] == [None] * before and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize("factory", [sqlite3.Connection, OwnConnection])
+@pytest.mark.parametrize("setting", ["synchronous = OFF", "journal_mode = OFF", "journal_mode = MEMORY"])
+@pytest.mark.parametrize("name", ["main", "other"])
+def test_an_unsafe_setting_of_sqlite_is_named(name, setting, factory) -> None:
+    def program():
+        with closing(sqlite3.connect("main", factory=factory)) as db:
+            db.executescript(f"ATTACH 'other' AS other; PRAGMA {name}.{setting}; CREATE TABLE {name}.t AS SELECT 1")
+            db.executescript("INSERT INTO t VALUES (2)")
+
+    with pytest.warns(UserWarning, match=f"the database {name} with {setting}: a real crash"):
+        after_crash(program)
+
+
+def test_an_attached_database_without_rows_is_trusted_too() -> None:
+    def program():
+        with closing(sqlite3.connect(":memory:")) as db:
+            db.executescript("ATTACH 'other' AS other; CREATE TABLE other.t (a)")
+
+    assert after_crash(program)[0]["other"]
