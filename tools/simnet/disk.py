@@ -84,6 +84,10 @@ class File:
         self._older.clear()
         self._sizes.clear()
 
+    def is_synced(self) -> bool:
+        """Whether a crash leaves it as it is."""
+        return not (self._older or self._sizes or self._failed)
+
     def fail_to_sync(self) -> None:
         """The pages stay readable, and are not written again."""
         self._failed.update(self._older)
@@ -207,6 +211,10 @@ class Names:
     def sync_all(self) -> None:
         """All names are durable."""
         self._store(list(self._calls))
+
+    def is_synced(self, directory: Directory, name: str) -> bool:
+        """Whether a crash leaves this name as it is."""
+        return not any(self._is_about(call, directory, name) for call in directory.pending)
 
     def _is_about(self, call: int, directory: Directory, name: str) -> bool:
         return any(change.directory is directory and change.name == name for change in self._calls[call])

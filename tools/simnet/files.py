@@ -41,6 +41,8 @@ class Folder:
         self._by_inode: WeakValueDictionary[int, Node] = WeakValueDictionary()
         self._by_inode[self.path.stat().st_ino] = self._names.root
         self._nameless: dict[int, File] = {}
+        self._put_there: dict[str, int] = {}
+        """Databases that a program has copied or moved to their place and not synced, each with a hash of its bytes."""
         with for_real():
             for path, found in _entries(self.path):
                 if isinstance(node := self.made(path, found, linked=True), File):
@@ -97,11 +99,14 @@ class Folder:
 
     def remove(self, path: str) -> None:
         """A name is gone."""
+        self._put_there.pop(path, None)
         self._names.change(self._change(path, None))
 
     def rename(self, old: str, new: str) -> None:
         """A file or directory has another name. Nothing happens between two names of one file."""
         if (node := self.at(old)) is None or node is not self.at(new):
+            self._put_there.pop(old, None)
+            self._put_there.pop(new, None)
             self._names.change(self._change(old, None), self._change(new, node))
 
     def sync(self, node: Node | None) -> None:
@@ -143,14 +148,31 @@ class Folder:
     # --- databases -------------------------------------------------------------------------------------------------------
 
     def trust(self, paths: list[str]) -> None:
-        """A database keeps its files at these paths."""
+        """A database keeps its files at these paths, its data in the first one. Opening it syncs nothing: data that a program
+        has put there is at risk until the database writes to it."""
         self._databases.update(paths)
         for path in paths:
             self.look_at(path)
-            if isinstance(node := self.at(path), File):
-                node.trusted, node.pages = True, {}
-                node.sync()
-                self.settle(path)
+            if path == paths[0] and self._is_at_risk(path):
+                self._put_there[path] = self._hash(path)
+            else:
+                self._trust(path)
+
+    def _trust(self, path: str) -> None:
+        self._put_there.pop(path, None)
+        if isinstance(node := self.at(path), File):
+            node.trusted, node.pages = True, {}
+            node.sync()
+            self.settle(path)
+
+    def _is_at_risk(self, path: str) -> bool:
+        if not isinstance(node := self.at(path), File) or not (node.trusted or node.size_bytes):
+            return False
+        return not node.is_synced() or not self._names.is_synced(*self._change(path, node)[:2])
+
+    def _hash(self, path: str) -> int:
+        with for_real():
+            return hash(tuple(_pages(self.path / path).items()))
 
     def distrust(self, file: File, path: str) -> None:
         """A program is about to change the file of a database itself. What is in it now is durable."""
@@ -170,6 +192,8 @@ class Folder:
             elif isinstance(node, File) and not real.exists():
                 self.remove(path)
                 self.settle(path)
+            elif path in self._put_there and isinstance(node, File) and self._hash(path) != self._put_there[path]:
+                self._trust(path)
 
     # --- a crash ---------------------------------------------------------------------------------------------------------
 
@@ -192,6 +216,8 @@ class Folder:
         changed = {file: pages for file in sizes if (pages := file.crash(rng)) is not None}
         with for_real():
             self._put_back(before, after, changed)
+        for path in list(self._put_there):
+            self._trust(path)
         return list(_losses(before, after, {file: sizes[file] for file in changed}))
 
     def _unknown(self, known: dict[str, Node]) -> Iterator[str]:

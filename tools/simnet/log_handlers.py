@@ -27,4 +27,4 @@ def release(added: list[tuple[logging.Logger, logging.Handler]], files: list[Any
     added.clear()
     for reference in list(logging._handlerList):  # type: ignore[attr-defined]
         if isinstance(known := reference(), logging.FileHandler) and id(known.stream) in ours:
-            known.stream = None  # type: ignore[assignment]
+            known.stream = None

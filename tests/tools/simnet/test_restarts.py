@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import mmap
+import shutil
 import sqlite3
 import threading
 from contextlib import closing
@@ -16,7 +17,7 @@ import trio
 
 from shardkv.testing import NotSimulated
 from tests.tools.simnet.test_crashes import play, restarted, stories
-from tests.tools.simnet.test_files import after_crash
+from tests.tools.simnet.test_files import after_crash, sync_folder
 
 
 def log(*args):
@@ -230,3 +231,20 @@ def test_an_attached_database_without_rows_is_trusted_too() -> None:
             db.executescript("ATTACH 'other' AS other; CREATE TABLE other.t (a)")
 
     assert after_crash(program)[0]["other"]
+
+
+@pytest.mark.parametrize("then", ["read", "sync", "commit"])
+@pytest.mark.parametrize("put", [shutil.copy, shutil.move])
+def test_opening_a_database_does_not_sync_it(put, then) -> None:
+    def restore():
+        with closing(sqlite3.connect("backup")) as db:
+            db.execute("CREATE TABLE t (a)")
+        put("backup", "db")
+        with closing(sqlite3.connect("db")) as db:
+            db.executescript("INSERT INTO t VALUES (1)" if then == "commit" else "SELECT * FROM t")
+        if then == "sync":
+            sync_folder("db")
+            sync_folder(".")
+
+    left = {after_crash(restore, seed)[0].get("db") for seed in range(6)}
+    assert not all(left) if then == "read" else len(left) == 1 and all(left)
