@@ -319,6 +319,16 @@ def _exchange(table: dict[int, Any]) -> None:
                 vars(module)[key] = found
 
 
+def _hash_again() -> None:
+    """A function that is changed in place has another hash, and a stand-in is another object. Programs look for both in
+    these sets, and take other ways if they are missing."""
+    stand_ins = {id(stand_in) for _, stand_in in REPLACED.values()}
+    for functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks, os.supports_effective_ids):
+        real = [function for function in functions if id(function) not in stand_ins]
+        functions.clear()
+        functions.update(real, (vars(os)[function.__name__] for function in real if id(function) in REPLACED))
+
+
 @contextmanager
 def _objects_changed() -> Iterator[None]:
     with ExitStack() as undo:
@@ -343,8 +353,10 @@ def in_place() -> Iterator[None]:
         setattr(owner, attribute, stand_in)
     try:
         with _objects_changed():
+            _hash_again()
             yield
     finally:
         for owner, attribute, real in kept:
             setattr(owner, attribute, real)
         _exchange(back)  # also in those that were loaded meanwhile
+        _hash_again()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import mmap
+import os
 import shutil
 import sqlite3
 import threading
@@ -248,3 +249,15 @@ def test_opening_a_database_does_not_sync_it(put, then) -> None:
 
     left = {after_crash(restore, seed)[0].get("db") for seed in range(6)}
     assert not all(left) if then == "read" else len(left) == 1 and all(left)
+
+
+def test_os_says_the_same_about_its_functions_in_a_world_and_after_it() -> None:
+    def supported():
+        sets = (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks)
+        return [[name for name, value in vars(os).items() if callable(value) and value in each] for each in sets]
+
+    async def main(world):
+        return supported()
+
+    before = supported(), len(os.supports_fd)
+    assert play(main) == before[0] and (supported(), len(os.supports_fd)) == before
