@@ -49,6 +49,13 @@ class Folder:
                     node.pages, node.size_bytes = _pages(self.path / path), found.st_size
         self.sync_all()
 
+    def be_there(self) -> None:
+        """If the test has removed the folder, the host has a new, empty disk."""
+        if not self.path.exists():
+            with for_real():
+                self.path.mkdir()
+            self.load()
+
     # --- finding -------------------------------------------------------------------------------------------------------
 
     def at(self, path: str) -> Node | None:
@@ -200,6 +207,7 @@ class Folder:
     def crash(self, host: str, rng: Random) -> list[str]:
         """Of what was not synced, all, nothing or a part is left. Returns what has changed, for people."""
         __tracebackhide__ = True
+        self.be_there()
         with for_real():
             self.look_at("")
             before = dict(self._names.walk())

@@ -142,6 +142,8 @@ class Host:
         run."""
         if not self._running:
             self.up = self._running = True
+            if self._disk is not None:
+                self._disk.be_there()
             self._ready = trio.Event()
             self._becomes("up", "starts")
             self._life += 1

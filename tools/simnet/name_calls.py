@@ -28,7 +28,9 @@ def _make(host: Host, place: Place, name: str, call: Call, *, linked: bool = Fal
     call()
     if name != "mkdir":  # what is put into a directory will be told
         note_written(host, place)
-    if folder is not None:
+    if folder is not None and not path:  # the host's folder itself, which was removed
+        folder.load()
+    elif folder is not None:
         whole = f"{folder.path}/{path}"
         folder.made(path, os.lstat(whole), linked=linked)
         if not linked:
@@ -74,7 +76,7 @@ def _remove(host: Host, call: Call, path: Any, *, dir_fd: int | None = None) -> 
     call(path, dir_fd=dir_fd)
     if call.__name__ != "rmdir":
         note_removed(host, place)
-    if folder is not None:
+    if folder is not None and inside:
         folder.remove(inside)
         named(host, place)
 

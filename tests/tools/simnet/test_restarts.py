@@ -261,3 +261,28 @@ def test_os_says_the_same_about_its_functions_in_a_world_and_after_it() -> None:
 
     before = supported(), len(os.supports_fd)
     assert play(main) == before[0] and (supported(), len(os.supports_fd)) == before
+
+
+@pytest.mark.parametrize("how", ["kill", "crash"])
+@pytest.mark.parametrize("again", [False, True])
+def test_the_test_may_remove_the_folder_of_a_host(again, how) -> None:
+    seen = []
+
+    async def program():
+        seen.append([path.name for path in Path().iterdir()])
+        Path("data").write_text("1")
+        os.sync()
+
+    async def main(world):
+        host = world.host("a", program)
+        await trio.sleep(1)
+        shutil.rmtree(host.folder)
+        if again:
+            host.folder.mkdir()
+        for _ in range(2):
+            getattr(host, how)()
+            host.start()
+            await trio.sleep(1)
+
+    play(main)
+    assert seen == [[], [], ["data"]]
