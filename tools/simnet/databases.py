@@ -86,6 +86,8 @@ def _last_look(host: Host, connection: Any) -> None:
     with suppress(sqlite3.Error):
         connection.set_trace_callback(None)
         connection.set_authorizer(None)
+        connection.set_progress_handler(None, 0)
+        connection.text_factory = bytes
         _pragma(connection, "busy_timeout = 0")
         databases = [database for database in _pragma(connection, "database_list") if database[2]]
         for number, _, file in databases:
@@ -112,10 +114,12 @@ def _unsafe_setting(connection: Any, database: str) -> str:
 
 def _drop_connection(connection: Any) -> None:
     """A cursor that has rows left would keep the file open and locked."""
+    dying, playing.dying = playing.dying, True  # closing a cursor may call the program's aggregates
     for holder in gc.get_referrers(connection):
         if issubclass(type(holder), sqlite3.Cursor):
             with suppress(sqlite3.Error):
                 sqlite3.Cursor.close(holder)
+    playing.dying = dying
     _last_look(connection._simulated_host, connection)
     with suppress(sqlite3.Error):
         sqlite3.Connection.close(connection)

@@ -68,8 +68,9 @@ def in_lmdb(db):
         in_lmdb,
     ],
 )
-def test_a_database_is_not_closed_while_it_calls_back(use) -> None:
-    """The interpreter would crash."""
+def test_a_database_is_not_closed_while_it_calls_back(use, tmp_path, monkeypatch) -> None:
+    """The interpreter would crash. And closing it must not run the program's callbacks as if they were the test's."""
+    monkeypatch.chdir(tmp_path)
 
     async def program():
         with closing(sqlite3.connect("db", factory=OwnConnection)) as db:
@@ -80,7 +81,7 @@ def test_a_database_is_not_closed_while_it_calls_back(use) -> None:
                 list(db.execute("SELECT a FROM t LIMIT 2"))
                 await trio.sleep(0.4)
 
-    assert any("crashes" in text for text in stories(program, seeds=1))
+    assert any("crashes" in text for text in stories(program, seeds=1)) and not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("how", ["kill", "crash"])
