@@ -142,10 +142,15 @@ def _owner(shard: int, records: Mapping[int, Holding], asked: Collection[int], l
         return owner
     if last.gid not in asked:
         return None
-    # If the target has seen later changes, it may have served the shard and passed it on.
+    # A target is probed before the freeze. If it knows nothing of that, it has lost what it had.
     target = records.get(last.gid or NOBODY)
-    if target is None or target.num <= last.num:
+    if target is None or target.num < last.num:
+        return None
+    if target.num == last.num:
         return owner
+    # The target has seen later changes, so it may have served the shard and passed it on.
+    if any(one.gid is not None and one.brought_by >= last.num for gid, one in records.items() if gid != owner):
+        return None
     passed_on = any(one.num > last.num and one.gid is not None and one.gid not in asked for one in records.values())
     return None if lost or passed_on else owner
 

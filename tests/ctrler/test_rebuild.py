@@ -81,6 +81,19 @@ def test_of_two_groups_that_serve_a_shard_neither_is_chosen(records):
         decided(records)
 
 
+@pytest.mark.parametrize(
+    "records",
+    [
+        {1: frozen(5, 2), 2: None},
+        {1: frozen(5, 2), 2: deleted(3, 1)},
+        {1: frozen(5, 2), 2: Holding(State.DELETED, 6, 5, 3, 0), 3: None},
+    ],
+)
+def test_a_frozen_copy_is_not_served_if_a_later_one_may_have_been_on_lost_disks(records):
+    with pytest.raises(Unclear, match="--lost"):
+        decided(records)
+
+
 @pytest.mark.parametrize("lost", [(), (3,)])
 @pytest.mark.parametrize("records", [{1: frozen(5, 4)}, {1: frozen(5, 2), 2: deleted(6, 4)}])
 def test_a_group_that_a_shard_went_to_must_be_asked(records, lost):
