@@ -77,7 +77,15 @@ from shardkv.ctrler.moves import (
     finish_cleanup,
     wait_until_served,
 )
-from shardkv.ctrler.repairs import REPAIRS, GroupInEpoch, Repairs, RetiredGroup, pack_repairs, unpack_repairs
+from shardkv.ctrler.repairs import (
+    REPAIRS,
+    GroupInEpoch,
+    Repairs,
+    RetiredGroup,
+    pack_repairs,
+    skip_versions,
+    unpack_repairs,
+)
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.tokens import TOKENS_MAX, Grant
@@ -545,6 +553,8 @@ class Controller:
         if is_repair and not change.cancelled:
             await wait_until_served(moves, num, _StoredChange(self, state), self._note_step)
             moves = []
+        if change.cancelled:
+            await self._skip_lost_versions(change, moves)
         stay = await self._for_each(moves, mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}
@@ -558,6 +568,24 @@ class Controller:
         if await self._put_in_force(state, decided) and self._cleans:
             await self.clean(num, after_change=True)
         return _outcome(change, decided, self._emptied)
+
+    async def _skip_lost_versions(self, change: Change, moves: Sequence[Move]) -> None:
+        """For the shards of a cancelled change that go back to their source, and that a retired target may have served."""
+        num, repairs = change.config.num, self.repairs()
+        skipped = set(repairs.retired)
+        for shard, source, target in moves:
+            back = shard in change.installs and (shard, num) not in repairs.arrived
+            if back and isinstance(target, RetiredGroup) and source is not None and source.gid not in skipped:
+                self._note_step(MoveStep(shard, "keep", source.gid, self._now()), shard)
+                try:
+                    await skip_versions(source, shard, num)
+                except (Unavailable, Refused) as error:
+                    if change.cancelled is not Cancel.ACCEPT_LOSS:
+                        await trio.sleep(DELETE_S)
+                        raise ChangeOutdated("the source may be retired by now, or have new addresses") from error
+                    skipped.add(source.gid)
+                finally:
+                    self._note_step(None, shard)
 
     async def _wait_for_first_groups(self, config: ShardConfig) -> None:
         try:

@@ -17,10 +17,11 @@ from typing import Any
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import RecoveryOrder, Repair
+from shardkv.ctrler.config_store import CleanupTask
 from shardkv.ctrler.controller import Controller, NotRunning
 from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
 from shardkv.ctrler.rebuild import GROUP_S, holdings, listed, need_level
-from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs
+from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_versions
 from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
@@ -69,15 +70,28 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
             await controller.report(gid, addresses)
         for group in await controller.groups(config):
             if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
-                await _prepare(controller, group, order, level)
+                await _prepare(controller, group, order, config.num, level)
     except Refused as refusal:
         await controller.refuse(request, str(refusal))
         raise
     copied = frozenset(shard for gid in lost for shard in current.shards_of(gid) if shard not in order.held)
     text = f"recovery of {listed('group', lost)}" + f": {order.text}" * bool(order.text)
-    return await controller.repair(
-        Repair(RECOVERY, current.num, config.num, tuple(lost), text), config, request, copied
-    )
+    repair = Repair(RECOVERY, current.num, config.num, tuple(lost), text)
+    num = await controller.repair(repair, config, request, copied)
+    if not controller.repairs().left_out.isdisjoint(lost):
+        await _delete_frozen(controller, config, copied)
+    return num
+
+
+async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
+    """A rebuild keeps the frozen copies of shards that wait for a recovery. Now there are later ones."""
+    tasks: set[CleanupTask] = set()
+    for group in await controller.groups(config):
+        with suppress(Unavailable, Refused):  # then they only take space
+            records = (await holdings(group)).shards
+            frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
+            tasks |= {CleanupTask(group.gid, one, records[one].num) for one in frozen if records[one].num < config.num}
+    await controller.change_tasks(lambda known: known | tasks)
 
 
 def _without(current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs) -> ShardConfig:
@@ -102,7 +116,7 @@ def _without(current: ShardConfig, lost: Collection[int], order: RecoveryOrder, 
         raise Refused(str(error)) from error
 
 
-async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, level: int) -> None:
+async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrder, num: int, level: int) -> None:
     """See that a group can take shards, and let it serve those of which it holds the last copy."""
     held = {shard for shard, gid in order.held.items() if gid == group.gid}
     try:
@@ -117,6 +131,7 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
             record = records.get(shard)
             if record is None or record.state not in (State.FROZEN, State.SERVING):
                 raise Refused(f"group {group.gid} no longer has shard {shard}: run the command again")
+            await skip_versions(group, shard, num)
             body = await group.command(encode_command(Keep(shard, record.num)), deadline_s=GROUP_S)
             if (reply := decode_reply(body, 0)).code is not Code.OK:
                 raise Refused(f"group {group.gid} does not keep shard {shard}: {reply.why}")

@@ -22,21 +22,26 @@ from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.config import MAX_NUM
 from shardkv.ctrler.api import Repair, checked_gid, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
-from shardkv.ctrler.moves import ShardGroup
+from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
+from shardkv.errors import Refused
 from shardkv.protocol import (
     MAX_EPOCH,
     Code,
     DeleteShard,
     Keep,
     Method,
+    RaiseFloor,
     Revoke,
     checked_int,
     checked_shard,
     decode_command,
+    encode_command,
     error,
+    first_count,
     in_epoch,
 )
 from shardkv.raftlog.codec import array, dumps
+from shardkv.replies import decode_reply
 
 REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"
@@ -68,10 +73,15 @@ class Repairs(NamedTuple):
         return self._replace(made=(*self.until(repair.after).made, repair))
 
     @property
-    def lost(self) -> frozenset[int]:
-        """The groups that are retired, or that the last rebuild went on without."""
+    def left_out(self) -> frozenset[int]:
+        """The groups that the last rebuild went on without."""
         rebuilds = [one for one in self.made if one.kind == REBUILD]
-        return self.retired.union(rebuilds[-1].lost if rebuilds else ())
+        return frozenset(rebuilds[-1].lost if rebuilds else ())
+
+    @property
+    def lost(self) -> frozenset[int]:
+        """The groups that are retired or left out."""
+        return self.retired | self.left_out
 
     def numbers(self, first: int, last: int, current: int) -> Iterator[int]:
         """The numbers from `first` to `last`, without those that the repairs up to `current` have skipped."""
@@ -104,6 +114,14 @@ def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
     """`value` as pairs of a shard and the number of a change. Raises `CodecError`."""
     pairs = (array(pair, 2) for pair in array(value))
     return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
+
+
+async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:
+    """Before a group serves its frozen copy again, although a retired group may have served a later one: lift the shard's
+    versions above all from before configuration `num`. Raises `Unavailable`, `Refused`."""
+    body = await group.command(encode_command(RaiseFloor(first_count(num), shard)), deadline_s=ANSWER_MAX_S)
+    if (reply := decode_reply(body, 0)).code is not Code.OK:
+        raise Refused(f"group {group.gid} does not raise the versions of shard {shard}: {reply.why}")
 
 
 # --- the groups, as controllers with such a past see them ------------------------------------------------------------

@@ -476,9 +476,10 @@ class Revoke(NamedTuple):
 
 class RaiseFloor(NamedTuple):
     """Give all shards that this group serves or has frozen at least this floor (`with_floor`). They keep their sessions.
-    It needs level 4."""
+    With a `shard`, only that one. It needs level 4."""
 
     floor: int
+    shard: int | None = None
 
 
 class ListShards(NamedTuple):
@@ -691,8 +692,9 @@ def _revoke(shard: Any, num: Any) -> Revoke:
     return Revoke(checked_shard(shard), checked_num(num))
 
 
-def _raise_floor(floor: Any) -> RaiseFloor:
-    return RaiseFloor(checked_int(floor, 1, first_count(MAX_NUM), "a floor"))
+def _raise_floor(floor: Any, shard: Any) -> RaiseFloor:
+    only = None if shard is None else checked_shard(shard)
+    return RaiseFloor(checked_int(floor, 1, first_count(MAX_NUM), "a floor"), only)
 
 
 _COMMANDS: dict[int, tuple[type[Command], Callable[..., Command]]] = {

@@ -90,6 +90,7 @@ _SMALL = frozenset(
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
 _EXPIRE = encode_command(Expire())
 _LIST_SHARDS = encode_command(ListShards())
+_RAISE_FLOOR = encode_command(RaiseFloor(1))[:3]
 _TRANSACT = bytes((Tag.TRANSACT,))
 _LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
 _SHRINKING = (DeleteStep, ExpireStep)
@@ -229,7 +230,7 @@ class VersionedMachine:
         if isinstance(found, RaiseFloor):
             if at.level < OPERATIONS_LEVEL:  # as the programs of this level reply
                 return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.RAISE_FLOOR)}"))
-            self._raise_floor(txn, found.floor)
+            self._raise_floor(txn, *found)
             return dumps([int(Code.OK)])
         self._alarm_view = None
         if isinstance(found, Expire):
@@ -243,8 +244,9 @@ class VersionedMachine:
             self.watchers.look_again(found.shard)
         return dumps(reply)
 
-    def _raise_floor(self, txn: WriteTxn, floor: int) -> None:
-        for shard in range(self.shard_count(txn)):
+    def _raise_floor(self, txn: WriteTxn, floor: int, only: int | None) -> None:
+        shards = range(self.shard_count(txn))
+        for shard in shards if only is None else shards[only : only + 1]:
             record = self.record(txn, shard)
             if record.state in _DESCRIBED and record.floor < floor:
                 changes = max(record.changes, floor)
@@ -324,7 +326,7 @@ class VersionedMachine:
                 return False
             return isinstance(found, Transact) and _grows(found)
         command = split_epoch(command)[1]
-        return command[1:2] not in _SMALL and command != _LIST_SHARDS
+        return command[1:2] not in _SMALL and command != _LIST_SHARDS and not command.startswith(_RAISE_FLOOR)
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""

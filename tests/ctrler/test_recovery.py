@@ -237,3 +237,58 @@ def test_the_controllers_pass_on_only_what_a_recovery_needs():
             assert reply[0] == Code.REFUSED
 
     with_keys(body)
+
+
+async def lose_target_of_a_move(old, rebuilt, meanwhile):
+    """Group 2 serves shard 0 in a change that has not ended, and is lost. Returns the cluster whose controllers run."""
+    new = await lose_controllers_while(old, lambda: state_of(old, 2, 0) is State.SERVING, 0, 2)
+    await meanwhile()
+    old.group(2).crash()
+    if rebuilt:
+        await api.rebuild(new.controller_client(), addresses_of(old), [2])
+        return new
+    old.store.start()
+    return old
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+def test_a_shard_that_goes_back_to_its_source_is_named_and_repeats_no_version(rebuilt):
+    async def body(old, stack):
+        kv, versions = old.client(), []
+        await kv.get(IN[0])
+
+        async def write():
+            versions.append(await kv.put(IN[0], b"lost"))
+
+        cluster = await lose_target_of_a_move(old, rebuilt, write)
+        plan = await Recovery(cluster.controller_client(), [2], [], empty=True).plan()
+        assert ("shard 0 from group 1", "writes since they began to move away from it") in plan.lines()
+        await recover(cluster, [2], [], empty=True)
+        kv = cluster.client()
+        assert await kv.get(IN[0]) == (KEYS[IN[0]], 1)
+        assert await kv.put(IN[0], b"new") > versions[0]
+        assert await kv.put(IN[2], b"another shard of group 1") == 2
+
+    with_keys(body)
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+def test_a_backup_comes_before_the_frozen_copy_of_a_move_that_has_not_ended(rebuilt, tmp_path):
+    async def body(old, stack):
+        kv, sources, file = old.client(), [], tmp_path / "backup"
+        await kv.get(IN[0])
+
+        async def write_and_back_up():
+            await kv.put(IN[0], b"at group 2")
+            with file.open("w+b") as stream:
+                await ClusterBackup(kv._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
+            sources.extend(open_sources(stack, [file], Cluster(b"id", SHARDS, [2]), lambda: 1))
+
+        cluster = await lose_target_of_a_move(old, rebuilt, write_and_back_up)
+        cluster.start_group(3)
+        await recover(cluster, [2], sources, new=[3])
+        assert (await cluster.client().get(IN[0])).value == b"at group 2"
+        await trio.sleep(3)
+        assert state_of(old, 1, 0) is State.DELETED
+
+    with_keys(body)

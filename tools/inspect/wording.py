@@ -193,8 +193,8 @@ def _move(command: Command) -> str:
             return f"revoke shard {shard}, even if it is served here (change {num})"
         case ListShards():
             return "listshards for a rebuild or a recovery"
-        case RaiseFloor(floor):
-            return f"give out only versions above {floor}"
+        case RaiseFloor(floor, only):
+            return f"give out only versions above {floor}" + f" in shard {only}" * (only is not None)
     return ""
 
 

@@ -39,12 +39,13 @@ EMPTY = Source("no copy: they begin empty", "ALL THEIR KEYS", {}, 0, lambda shar
 @dataclass
 class Plan:
     """Where each shard of the lost groups comes from. `held` is {shard: member} for those whose last copy is at a member.
-    `arrived` are the moves of the running change that a survivor shows as finished. `posted` is the configuration of this
-    recovery, if it runs already."""
+    `arrived` are the moves of the running change that a source shows as finished. `back` is {shard: member} for its other
+    moves to a lost group, which may have served them. `posted` is the configuration of this recovery, if it runs already."""
 
     sources: dict[int, Source] = field(default_factory=dict)
     held: dict[int, int] = field(default_factory=dict)
     arrived: list[tuple[int, int]] = field(default_factory=list)
+    back: dict[int, int] = field(default_factory=dict)
     highest: int = 0
     posted: ShardConfig | None = None
 
@@ -56,8 +57,9 @@ class Plan:
     def lines(self) -> list[tuple[str, str]]:
         """For people: what comes from where, and what may be lost by that."""
         found = [(f"{listed('shard', shards)} from {one.name}", one.loss) for one, shards in self.by_source()]
-        for gid in sorted(set(self.held.values())) if self.posted is None else ():
-            shards = [shard for shard, holder in self.held.items() if holder == gid]
+        kept = self.held | self.back
+        for gid in sorted(set(kept.values())) if self.posted is None else ():
+            shards = [shard for shard, holder in kept.items() if holder == gid]
             found.append(
                 (f"{listed('shard', shards)} from group {gid}", "writes since they began to move away from it")
             )
@@ -131,18 +133,30 @@ class Recovery:
             )
         if running:
             plan.posted = following
-        elif following is not None:
-            plan.arrived = [
-                (shard, following.num)
-                for source in self._sources
-                for shard, copy in source.shards.items()
-                if copy.arrived == following.num and following.shards[shard] == source.gid
-            ]
         known_lost = lost | Repairs(retired=frozenset(retired), made=tuple(made)).lost
         members = await self._members((plan.posted or current).groups.keys() - known_lost)
+        if not running and following is not None:
+            self._follow_moves(plan, current, following, members)
         shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
         self._choose(plan, sorted(shards), members)
         return plan
+
+    def _follow_moves(
+        self, plan: Plan, current: ShardConfig, following: ShardConfig, members: dict[int, Holdings]
+    ) -> None:
+        """Find out what becomes of the shards that the running change gives to the lost groups."""
+        for shard, (had, target) in enumerate(zip(current.shards, following.shards, strict=True)):
+            if had == target or target not in self._lost:
+                continue
+            copies = [(source.gid, source.shards[shard]) for source in self._sources if shard in source.shards]
+            arrived = any((gid, copy.arrived) == (target, following.num) for gid, copy in copies)
+            left = members[had].shards.get(shard) if had in members else None
+            if left is not None and (left.state, left.num) == (State.FROZEN, following.num):
+                arrived |= any(copy.changes > left.changes for _, copy in copies)  # only the target can have changed it
+                if not arrived:
+                    plan.back[shard] = had
+            if arrived:
+                plan.arrived.append((shard, following.num))
 
     async def _members(self, gids: Collection[int]) -> dict[int, Holdings]:
         found = {}
