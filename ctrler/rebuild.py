@@ -287,6 +287,8 @@ class Rebuild:
             parts.append(f"lost: {listed('group', self._lost)}")
         if decision.orphans:
             parts.append(f"left for a recovery: {listed('shard', decision.orphans)}")
+        elif self._lost:
+            parts.append("no shard is missing, so what is lost is given up for ever")
         return "; ".join(parts)
 
 

@@ -29,13 +29,26 @@ from shardkv.protocol import Code, Install, InstallChunk, Keep, ListShards, deco
 from shardkv.replies import decode_reply
 
 
+def need_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
+    """A rebuild cannot tell which of the groups that it leaves out has which shard. So they are recovered together: one
+    that is left might serve a shard that has come back elsewhere. Raises `Refused`."""
+    left_out = repairs.left_out & current.groups.keys()
+    if not left_out.isdisjoint(gids) and not left_out <= set(gids):
+        raise Refused(
+            f"the rebuild could not tell which of {listed('group', left_out)} has which shard: run `shardkv recover "
+            f"{' '.join(map(str, sorted({*left_out, *gids})))}`, or `shardkv ctrl rebuild` again if one of them is back"
+        )
+
+
 async def retire(
     controller: Controller, gids: Collection[int], arrived: frozenset[tuple[int, int]], level: int
 ) -> None:
     """Step 1. For `arrived` see `Repairs`. It may be repeated. Raises `Refused`."""
     need_level(level, "a recovery")
-    if not (await controller.current())[0].num:
+    current, _ = await controller.current()
+    if not current.num:
         raise Refused("these controllers have no configuration: run `shardkv ctrl rebuild` first")
+    need_all_left_out(gids, current, controller.repairs())
 
     def add(repairs: Repairs) -> Repairs:
         return repairs._replace(retired=repairs.retired.union(gids), arrived=repairs.arrived | arrived)

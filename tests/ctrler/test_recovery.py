@@ -292,3 +292,24 @@ def test_a_backup_comes_before_the_frozen_copy_of_a_move_that_has_not_ended(rebu
         assert state_of(old, 1, 0) is State.DELETED
 
     with_keys(body)
+
+
+def test_groups_that_a_rebuild_has_left_out_are_recovered_together():
+    async def body(old, stack):
+        for group in old._raft_groups():
+            group.crash()
+        new = with_new_controllers(old)
+        control = new.controller_client()
+        await api.rebuild(control, addresses_of(old), [1, 2])
+        new.start_group(3)
+        for gid in (1, 2):  # nobody knows which of them has which shard
+            with pytest.raises(Refused, match="shardkv recover 1 2"):
+                await recover(new, [gid], [disk_of(old, stack, gid)], new=[3], empty=True)
+            with pytest.raises(Refused, match="shardkv recover 1 2"):
+                await api.retire(control, [gid], [])
+        old.group(2).start()
+        await api.rebuild(control, addresses_of(old), [1])
+        await recover(new, [1], [disk_of(old, stack, 1)])
+        await has_all_keys(new)
+
+    with_keys(body)

@@ -84,8 +84,11 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
         put_out({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
         return
     click.echo(f"configuration {config.num}: {made.text}")
-    for gid in config.groups:
+    for gid in sorted(config.groups.keys() - set(made.lost)):
         click.echo(f"  group {gid}: shards {' '.join(map(str, config.shards_of(gid))) or 'none'}")
+    if made.lost:
+        waiting = (str(shard) for shard, gid in enumerate(config.shards) if gid in made.lost)
+        click.echo(f"  lost group {' or '.join(map(str, made.lost))}: shards {' '.join(waiting)}")
     click.echo(LOST_WITH_THEM)
     if made.lost:
         click.echo(f"Next: shardkv recover {' '.join(map(str, made.lost))} --from SURVIVOR_OR_BACKUP")

@@ -21,6 +21,7 @@ from shardkv.ctrler.api import Addresses, ControllerClient, RecoveryOrder
 from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.moves import ChangeOver, Move, Mover, ShardGroup, UnexpectedReply
 from shardkv.ctrler.rebuild import holdings, listed, need_level
+from shardkv.ctrler.recovery import need_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
@@ -125,7 +126,8 @@ class Recovery:
             raise Refused(f"group {min(strangers)} is no member of the configuration, and so has no shards")
         if not lost & routing.addresses.keys():
             return None
-        plan = Plan()
+        plan, repairs = Plan(), Repairs(retired=frozenset(retired), made=tuple(made))
+        need_all_left_out(lost, current, repairs)
         running = [one for one in made if one.kind == RECOVERY and one.num > current.num and lost & set(one.lost)]
         if running and set(running[0].lost) != lost & current.groups.keys():
             raise Refused(
@@ -133,8 +135,7 @@ class Recovery:
             )
         if running:
             plan.posted = following
-        known_lost = lost | Repairs(retired=frozenset(retired), made=tuple(made)).lost
-        members = await self._members((plan.posted or current).groups.keys() - known_lost)
+        members = await self._members((plan.posted or current).groups.keys() - lost - repairs.lost)
         if not running and following is not None:
             self._follow_moves(plan, current, following, members)
         shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
