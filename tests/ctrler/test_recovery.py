@@ -18,6 +18,7 @@ from shardkv.raftlog.storage import SlotReadTxn, read_hard, read_slot
 from shardkv.replies import Hint
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header
+from shardkv.tools.backup.floor import SINCE_MS, floor_for
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.inspect.directory import View
 from shardkv.tools.recovery.copies import Cluster, open_sources, survivor
@@ -51,7 +52,10 @@ def disk_of(cluster, stack, gid, peer=0):
 
 
 async def recover(cluster, lost, sources, new=(), **options):
-    recovery = Recovery(cluster.controller_client(), lost, sources, **options)
+    def wall_ms():
+        return SINCE_MS + int(trio.current_time() * 1000)
+
+    recovery = Recovery(cluster.controller_client(), lost, sources, wall_ms=wall_ms, **options)
     plan = await recovery.plan()
     return plan and await recovery.carry_out(plan, {gid: addresses_of(cluster)[gid] for gid in new})
 
@@ -311,5 +315,28 @@ def test_groups_that_a_rebuild_has_left_out_are_recovered_together():
         await api.rebuild(control, addresses_of(old), [1])
         await recover(new, [1], [disk_of(old, stack, 1)])
         await has_all_keys(new)
+
+    with_keys(body)
+
+
+async def backup_of(cluster, stack, file):
+    with file.open("w+b") as stream:
+        await ClusterBackup(cluster.client()._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
+    return open_sources(stack, [file], Cluster(b"id", SHARDS, []), lambda: 1)
+
+
+def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
+    async def body(cluster, stack):
+        sources, versions = await backup_of(cluster, stack, tmp_path / "backup"), []
+        for lost in (2, 3):
+            cluster.store.crash()
+            cluster.group(lost).crash()
+            cluster = with_new_controllers(cluster, f"after-{lost}")
+            await api.rebuild(cluster.controller_client(), {1: addresses_of(cluster)[1]}, [lost])
+            cluster.start_group(lost + 1)
+            await recover(cluster, [lost], sources, new=[lost + 1])
+            versions += [await cluster.client().put(IN[1], b"again") for _ in range(2)]
+        assert versions == sorted(set(versions))
+        assert versions[-1] < floor_for(1, 0, SINCE_MS + int(trio.current_time() * 1000))  # a restore of that backup
 
     with_keys(body)

@@ -36,6 +36,12 @@ def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
     return floor
 
 
+def floor_after(num: int, wall_ms: int) -> int:
+    """The floor for shards that change `num` brings back. Controllers that were rebuilt twice may reach the same number by
+    `floor_for`. Then the clock orders the two, in the first half of that number's counts."""
+    return first_count(num) + 1000 * (wall_ms - SINCE_MS) % _BLOCK // 2
+
+
 def number_for(count: int) -> int:
     """The lowest number of a configuration under which a shard with this count has room for 2^40 more changes."""
     return count // _BLOCK + 1

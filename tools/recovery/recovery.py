@@ -25,8 +25,10 @@ from shardkv.ctrler.recovery import need_all_left_out
 from shardkv.ctrler.repairs import RECOVERY, Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
-from shardkv.protocol import Code, error, first_count
+from shardkv.peer.replica import wall_ms
+from shardkv.protocol import Code, error
 from shardkv.replies import Holdings
+from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource
 from shardkv.tools.recovery.copies import ShardCopy, Source, number_in
 
@@ -100,7 +102,9 @@ class Recovery:
         empty: bool = False,
         deadline_s: float = DEADLINE_S,
         tell: Callable[[str], None] = lambda line: None,
+        wall_ms: Callable[[], int] = wall_ms,
     ) -> None:
+        self._wall_ms = wall_ms
         self._client = client
         self._lost = sorted(set(lost))
         self._sources = sources
@@ -140,6 +144,10 @@ class Recovery:
             self._follow_moves(plan, current, following, members)
         shards = {shard for gid in lost for shard in current.shards_of(gid)} | {shard for shard, _ in plan.arrived}
         self._choose(plan, sorted(shards), members)
+        if lost & repairs.left_out:  # the controllers that knew these groups' numbers are gone, as after a restore
+            seen = [record.num for found in members.values() for record in found.shards.values()]
+            # One margin less than a restore skips, so that a later restore is above this recovery.
+            plan.highest = number_for(floor_for(max([plan.highest, *seen]), 0, self._wall_ms())) - MARGIN
         return plan
 
     def _follow_moves(
@@ -244,7 +252,7 @@ class Recovery:
         gid = config.shards[shard]
         self._tell(f"copying shard {shard} to group {gid}")
         self._progress(0)
-        source = ShardSource(keys, first_count(config.num), self._progress)
+        source = ShardSource(keys, floor_after(config.num, self._wall_ms()), self._progress)
         mover = Mover(
             Change(config), self, lambda *step: None, trio.current_time, level=await api.cluster_level(self._client)
         )
