@@ -118,7 +118,7 @@ DETOUR_S = 2.0
 """A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
 long, a call tries the group in the configuration once."""
 
-UNSERVED = "no group serves its shard (`shardkv ctrl join` adds a group)"
+UNSERVED = "no group serves its shard"
 
 
 class Router:
@@ -246,6 +246,13 @@ class Router:
         hint = self._hints.get(shard)
         return (hint and hint.gid) or self._routing.owner(shard, ahead=False)
 
+    def why_unserved(self, shard: int) -> str:
+        """For people, if `group` finds none."""
+        if gid := self.owner(shard):
+            return f"{UNSERVED}: group {gid} has not started, or was given up (`shardkv recover {gid}`)"
+        new = self._routing is not None and not self._routing.current.num
+        return f"{UNSERVED} (`shardkv ctrl join` adds a group)" + "; if it had keys, run `shardkv ctrl rebuild`" * new
+
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
         """The group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""
         hint = self._hints.get(shard)
@@ -347,10 +354,10 @@ class GroupFinder:
             if found is None:
                 found = self.router.group(self.shard, ahead=not ahead)
             if found is not None:
-                if self._why == UNSERVED:
+                if self._why.startswith(UNSERVED):
                     self._why = ""
                 return found
-            self._why = self._why or UNSERVED
+            self._why = self._why or self.router.why_unserved(self.shard)
             self._ask(check=True)
             await trio.sleep(RETRY_S)
 

@@ -340,3 +340,19 @@ def test_a_second_disaster_repeats_no_version_of_the_first(tmp_path):
         assert versions[-1] < floor_for(1, 0, SINCE_MS + int(trio.current_time() * 1000))  # a restore of that backup
 
     with_keys(body)
+
+
+def test_a_silent_target_refuses_the_recovery_which_can_be_run_again():
+    async def body(cluster, stack):
+        cluster.group(2).crash()
+        cluster.start_group(3)
+        cluster.group(3).crash()
+        sources = [disk_of(cluster, stack, 2)]
+        with pytest.raises(Refused, match="group 3 is to take shards"):
+            await recover(cluster, [2], sources, new=[3])
+        with pytest.raises(Unavailable, match="shardkv recover 2"):
+            await cluster.client(deadline_s=1).get(IN[1])
+        await recover(cluster, [2], sources)
+        await has_all_keys(cluster)
+
+    with_keys(body)

@@ -115,6 +115,7 @@ async def _rebuild(
     client: ControllerClient, groups: Addresses, lost: tuple[int, ...], deadline: float | None
 ) -> tuple[ShardConfig, Repair, set[int]]:
     from shardkv.ctrler import api
+    from shardkv.ctrler.rebuild import GROUP_S
     from shardkv.errors import Maybe, Unavailable
 
     limit = deadline or REBUILD_DEADLINE_S
@@ -126,7 +127,8 @@ async def _rebuild(
     try:
         num = await api.rebuild(client, groups, sorted(set(lost)), limit)
     except Maybe as late:
-        raise Maybe(f"the rebuild did not end in {limit:g} s: run it again") from late
+        short = f" with a longer --deadline, since a silent group is named after {GROUP_S:g} s" * (limit < 2 * GROUP_S)
+        raise Maybe(f"the rebuild did not end in {limit:g} s: run it again{short}") from late
     made, retired = await api.repairs(client)
     return await client.query(num), next(one for one in made if one.num == num), retired
 

@@ -175,7 +175,7 @@ def _ask(order: _Order, plan: Plan) -> list[str]:
     click.echo("\n  ".join([f"{head}:", *(losses or ["none"])]), err=True)
     click.echo(
         f"Stop all machines of {groups}, and keep them off. A majority of them that runs and cannot reach the controllers "
-        "would take writes from clients that cannot either, and those writes would be lost.",
+        "would take writes from clients that have not seen the change, and those writes would be lost.",
         err=True,
     )
     confirm(f"Give up {groups} for ever?", yes=order.yes)

@@ -239,13 +239,16 @@ class Recovery:
         """Ask for the change, and return its configuration as soon as it is posted."""
         text = "; ".join(what for what, _ in plan.lines())[: api.TEXT_MAX]
         order = RecoveryOrder(self._lost, new_groups, plan.highest, plan.held, text)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(api.recover, self._client, order)
-            routing = await self._wait(
-                lambda routing: (routing.next or routing.current).groups.keys().isdisjoint(self._lost),
-                "the recovery has not begun",
-            )
-            nursery.cancel_scope.cancel()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(api.recover, self._client, order)
+                routing = await self._wait(
+                    lambda routing: (routing.next or routing.current).groups.keys().isdisjoint(self._lost),
+                    "the recovery has not begun",
+                )
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
         return routing.next if routing.next and routing.current.groups.keys() & self._lost else routing.current
 
     async def _copy(self, shard: int, keys: OldShards, config: ShardConfig) -> None:
