@@ -24,13 +24,13 @@ _BLOCK = first_count(3) - first_count(2)
 
 
 def floor_for(num: int, changes: int, wall_ms: int, above: int = 0) -> int:
-    """The floor for a copy that was made at configuration `num`, and whose shards had at most so many `changes`. It is at
-    least `above`. Raises `Refused`."""
+    """The floor for a copy that was made at configuration `num`, and whose shards had at most so many `changes`. `above` is
+    a version that was given out since. It counts like them: higher ones may have followed it. Raises `Refused`."""
     if wall_ms < SINCE_MS:
         raise Refused("this machine's clock shows a year before 2025: set it, because new versions depend on it")
     # Rounded, so that copies of one cluster nearly always have the same base, and the clock orders their restores.
-    base = (max(num, number_for(changes)) // MARGIN + 2) * MARGIN
-    floor = max(first_count(base) + (wall_ms - SINCE_MS) * 1000, above)
+    base = (max(num, number_for(max(changes, above))) // MARGIN + 2) * MARGIN
+    floor = first_count(base) + (wall_ms - SINCE_MS) * 1000
     if number_for(floor) > MAX_NUM - MARGIN:
         raise Refused(f"versions above {floor} leave no room for changes of the configuration")
     return floor

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from shardkv.tools.cluster.settings import Manifest
 
 SHOW_S = 0.2
+CLOCK_MS = 60_000
+"""So far a clock may be behind that of the backup without a warning."""
 CLEAR = "\r\x1b[K"
 SHAPE = ("ctrl_peers", "groups", "replicas", "shards")
 USUAL_SHAPE = (3, 2, 3, 12)
@@ -161,10 +163,21 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
         put_out({"keys": keys.totals.keys, "shards": keys.shards, "floor": floor})
     else:
         click.echo(f"{store or folder}: restored from {described(keys.totals)}; new versions are above {floor}")
+    _warn_of_clock(keys.totals.header.began_ms)
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
     if store is None and not options["tokens"] and keys.totals.header.tokens:
         warn("the backup's tokens were left out: make new ones with `shardkv token add`")
+
+
+def _warn_of_clock(began_ms: int) -> None:
+    from shardkv.peer.replica import wall_ms
+
+    if (behind_ms := began_ms - wall_ms()) > CLOCK_MS:
+        warn(
+            f"this machine's clock is {behind_ms / 60_000:,.0f} min behind the time of the backup: keys may expire late, and "
+            "an earlier restore may have given out higher versions (see --above)"
+        )
 
 
 def _read(file: Path, shards: int | None, progress: Progress) -> Spool:

@@ -1,12 +1,14 @@
 """`shardkv backup`, `restore` and `inspect verify` with folders, and the floor of versions."""
 
 import json
+import time
 
 import pytest
 from click.testing import CliRunner
 
 import shardkv
 from shardkv.errors import Refused
+from shardkv.peer import replica
 from shardkv.protocol import first_count
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
@@ -44,7 +46,17 @@ def test_a_folder_comes_back_twice_and_gives_out_no_version_again(file, tmp_path
             with kv.lock("job", ttl=30) as lock:
                 assert highest < floor < kv.put("a", b"3", 2) <= lock.token < 1 << 53
                 highest = lock.token
-    assert do("restore", file, "--folder", tmp_path / "third", "--above", 1 << 52, "--json")["floor"] == 1 << 52
+
+
+def test_two_restores_above_one_number_have_different_floors(file, tmp_path):
+    first, second = (do("restore", file, "--folder", tmp_path / name, "--above", 1 << 52, "--json") for name in "xy")
+    assert (1 << 52) + first_count(MARGIN) < first["floor"] < second["floor"]
+
+
+def test_a_clock_that_is_behind_the_backup_is_named(file, tmp_path, monkeypatch):
+    assert "min behind" not in do("restore", file, "--folder", tmp_path / "right")
+    monkeypatch.setattr(replica, "wall_ms", lambda: time.time_ns() // 10**6 - 3_600_000)
+    assert "clock is 60 min behind" in do("restore", file, "--folder", tmp_path / "wrong")
 
 
 @pytest.mark.parametrize("where", ["--folder", "--dir"])
