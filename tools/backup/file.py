@@ -8,9 +8,11 @@ end. To read shards for a move, use `shardkv.tools.backup.spool`.
 from __future__ import annotations
 
 import fcntl
+import io
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -26,6 +28,8 @@ from shardkv.tools.failure import UNREACHABLE, USAGE, fail
 
 MAGIC = b"SKVBAK\r\n"
 VERSION = 1
+
+PARTIAL = ".partial"
 
 _NUMBER_MAX = (1 << 63) - 1
 
@@ -229,21 +233,33 @@ def open_backup(file: Path, progress: Progress = quiet) -> Iterator[BackupReader
         yield BackupReader(stream, str(file), progress)
 
 
+class _NamedFile(io.FileIO):
+    """A write that fails says to which file."""
+
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data)
+        except OSError as error:
+            raise OSError(error.errno, error.strerror, self.name) from error
+
+
 class NewBackup:
     """A backup that gets its name only when it is complete, synced and read back. Write it to `stream`, then call `finish`.
     Only its owner may read it. Until then it is FILE.partial, which the next attempt removes if this one is killed."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._partial = file.with_name(file.name + ".partial")
+        self._partial = file.with_name(file.name + PARTIAL)
 
     def __enter__(self) -> NewBackup:
         """Raises `Failure` if a name is taken, and `OSError`."""
         self._must_be_new()
+        if self._file.name.endswith(PARTIAL):
+            fail(f"{self._file}: such a name is for unfinished backups, and they get removed: give another one", USAGE)
         if not self._file.parent.is_dir():
             fail(f"{self._file}: there is no folder {self._file.parent}", USAGE)
         self._remove_leftover()
-        self.stream: IO[bytes] = os.fdopen(os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600), "w+b")
+        self.stream: IO[bytes] = io.BufferedRandom(_NamedFile(self._partial, "x+", opener=partial(os.open, mode=0o600)))
         fcntl.flock(self.stream, fcntl.LOCK_EX)
         return self
 
@@ -263,17 +279,17 @@ class NewBackup:
             fail(f"{self._file} exists already: nothing is overwritten, give another name", USAGE)
 
     def _remove_leftover(self) -> None:
-        partial = self._partial
-        if not os.path.lexists(partial):
+        left = self._partial
+        if not os.path.lexists(left):
             return
-        if partial.is_symlink() or not partial.is_file() or (partial.stat().st_size and not is_backup(partial)):
-            fail(f"{partial} is in the way, and is not from a backup: remove it, or give another name", USAGE)
-        with partial.open("rb") as stream:
+        if left.is_symlink() or not left.is_file() or (left.stat().st_size and not is_backup(left)):
+            fail(f"{left} is in the way, and is not from a backup: remove it, or give another name", USAGE)
+        with left.open("rb") as stream:
             try:
                 fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 fail(f"another command is writing {self._file}", UNREACHABLE)
-            partial.unlink()
+            left.unlink()
 
     def finish(self, progress: Progress = quiet) -> Totals:
         """Give the file its name. Raises `BadFile` if it does not read back right."""

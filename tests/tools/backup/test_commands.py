@@ -1,7 +1,9 @@
 """`shardkv backup`, `restore` and `inspect verify` with folders, and the floor of versions."""
 
 import json
+import resource
 import time
+from contextlib import contextmanager
 
 import pytest
 from click.testing import CliRunner
@@ -114,3 +116,25 @@ def test_there_is_no_floor_without_a_clock_or_without_room():
     for wall_ms, above in ((0, 0), (SINCE_MS, (1 << 63) - 1)):
         with pytest.raises(Refused):
             floor_for(1, 0, wall_ms, above)
+
+
+def test_no_backup_gets_the_name_of_an_unfinished_one(file, tmp_path):
+    """The next backup to `c` would remove it."""
+    assert "unfinished" in do("backup", tmp_path / "c.partial", "--folder", tmp_path / "old", code=2)
+    assert not list(tmp_path.glob("c*"))
+
+
+@contextmanager
+def files_up_to(size):
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+def test_a_backup_without_room_names_its_file_and_leaves_nothing(file, tmp_path):
+    with files_up_to(1 << 19):
+        assert "c.partial: " in do("backup", tmp_path / "c", "--folder", tmp_path / "old", code=3)
+    assert not list(tmp_path.glob("c*"))
