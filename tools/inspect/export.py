@@ -2,7 +2,7 @@
 
 All three read one view of the peer, so the result is as of one moment. A running peer goes on meanwhile, but its
 files grow, because it cannot reuse pages. Records are checked by their checksums, and not interpreted. A new
-directory is filled under the name NAME.new, verified and synced, and only then renamed: after a crash there is
+directory is filled under a temporary name, verified and synced, and only then renamed: after a crash there is
 nothing under its name.
 
 An export is one file, written and read as a stream. docs/disk-format.md has its format.
@@ -177,6 +177,9 @@ BATCH_ROWS = 4096
 BATCH_BYTES = 8 << 20
 """How much is written in one transaction."""
 
+UNFINISHED = ".shardkv-unfinished" + TEMPORARY_SUFFIX
+"""What has this after its name is removed without a question. So it must be no name that people give."""
+
 Record = tuple[str, bytes, bytes]
 """Table, key, payload."""
 
@@ -193,7 +196,7 @@ def new_directory(
         make_directory(path.parent)
     except OSError as error:
         raise CannotOpen(f"{path} cannot be created: {error}") from error
-    temporary = path.with_name(path.name + TEMPORARY_SUFFIX)
+    temporary = path.with_name(path.name + UNFINISHED)
     with locked_directory(path.parent):
         try:
             shutil.rmtree(temporary, ignore_errors=True)

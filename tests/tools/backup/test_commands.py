@@ -138,3 +138,12 @@ def test_a_backup_without_room_names_its_file_and_leaves_nothing(file, tmp_path)
     with files_up_to(1 << 19):
         assert "c.partial: " in do("backup", tmp_path / "c", "--folder", tmp_path / "old", code=3)
     assert not list(tmp_path.glob("c*"))
+
+
+def test_a_copy_and_an_import_leave_their_neighbours_alone(file, tmp_path):
+    do("inspect", "export", tmp_path / "old", tmp_path / "e")
+    for name in ("copy.new", "moved.new"):
+        do("inspect", "copy", tmp_path / "old", tmp_path / name)
+    do("inspect", "copy", tmp_path / "old", tmp_path / "copy")
+    do("inspect", "import", tmp_path / "e", tmp_path / "moved", "--same-cluster")
+    assert len(list(tmp_path.glob("*.new/state/data.mdb"))) == 2
