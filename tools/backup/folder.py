@@ -17,14 +17,15 @@ from shardkv.raftlog.storage import mark_level
 from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.store.directory import locked_directory, make_directory, sync_directory
 from shardkv.store.engine import CannotOpen, WriteTxn
-from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import NewBackup, Progress, Totals, quiet
 from shardkv.tools.backup.source import OldShards
 from shardkv.tools.backup.take import write_folder
 
 UNFINISHED = "state.restoring"
-"""The database while it is filled. `shardkv.open` refuses a folder that has only this."""
+"""The database is in here while it is filled. It stays after a failure, because `shardkv.open` refuses a folder that has only
+this, and would take an empty one for a new store."""
 BATCH_BYTES = 8 << 20
 ROW_BYTES = 256
 """What a row counts for a batch, beside its own bytes."""
@@ -49,7 +50,7 @@ def must_be_empty(folder: Path) -> None:
         return
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a new folder")
-    ours = {UNFINISHED, UNFINISHED + TEMPORARY_SUFFIX, "lost+found"}
+    ours = {UNFINISHED, "lost+found"}
     if others := sorted(path.name for path in folder.iterdir() if path.name not in ours and path.name[0] != "."):
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
 
@@ -58,18 +59,21 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
     """Make a store with the keys of shard 0. After a crash there is none, and this can be repeated. Raises `Refused`,
     `StoreError`, `OSError`."""
     make_directory(folder)
-    path, tables = folder / UNFINISHED, kvsrv_tables(KvMachine())
+    unfinished, tables = folder / UNFINISHED, kvsrv_tables(KvMachine())
+    path = unfinished / STATE
     with locked_directory(folder):
         must_be_empty(folder)
-    # `create` takes the same lock, and `open` one that shows whether another restore is at work.
-    if path.exists():
-        with closing(LmdbEngine.open(path, tables, STAMP)):
-            shutil.rmtree(path)
-    LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=OPERATIONS_LEVEL))
-    with closing(LmdbEngine.open(path, tables, STAMP)) as engine:
-        _fill(engine, keys, floor, progress)
-        path.rename(folder / STATE)
-    sync_directory(folder)
+        make_directory(unfinished)
+        shutil.rmtree(path, ignore_errors=True)
+        try:
+            LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=OPERATIONS_LEVEL))
+            with closing(LmdbEngine.open(path, tables, STAMP)) as engine:
+                _fill(engine, keys, floor, progress)
+            path.rename(folder / STATE)
+        finally:
+            shutil.rmtree(path, ignore_errors=True)  # it may have filled the disk
+        sync_directory(folder)
+        unfinished.rmdir()
 
 
 def _fill(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progress) -> None:

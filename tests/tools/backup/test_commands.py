@@ -147,3 +147,14 @@ def test_a_copy_and_an_import_leave_their_neighbours_alone(file, tmp_path):
     do("inspect", "copy", tmp_path / "old", tmp_path / "copy")
     do("inspect", "import", tmp_path / "e", tmp_path / "moved", "--same-cluster")
     assert len(list(tmp_path.glob("*.new/state/data.mdb"))) == 2
+
+
+def test_a_restore_without_room_frees_it_and_no_leftover_stops_the_next(file, tmp_path):
+    new = tmp_path / "new"
+    with files_up_to(1 << 19):
+        do("restore", file, "--folder", new, code=3)
+    assert [path.name for path in new.rglob("*")] == [backup_folder.UNFINISHED]
+    (left := new / backup_folder.UNFINISHED / "state").mkdir()
+    (left / "data.mdb").write_text("cut off")
+    do("restore", file, "--folder", new)
+    assert do("get", "a", "--dir", new) == "2"
