@@ -91,12 +91,15 @@ def backup(file: Path, store: Path | None, deadline: float, folder: Path, connec
               shardkv backup notes.backup --folder notes
     --json: file keys shards bytes.
     """
+    from shardkv.embedded import is_store
     from shardkv.tools.backup.folder import back_up_folder
     from shardkv.tools.cluster.backups import back_up
 
     told_to_end()
     with counter() as progress:
-        if store is None:
+        if store is None and connect is None and is_store(folder):  # as for `get` and `put`
+            totals = back_up_folder(folder, file, progress)
+        elif store is None:
             cluster, token, controllers = seeds_of(folder, connect)
             totals = run(lambda: back_up(cluster, token, controllers, file, deadline, progress))
         elif others := _given("folder", "connect"):

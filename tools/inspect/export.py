@@ -402,6 +402,10 @@ NO_FLOOR = (
     f"is from a cluster below level {OPERATIONS_LEVEL} (`shardkv upgrade`): the new one will give out again the versions "
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
 )
+OF_FOLDER = (
+    "is from a folder of `shardkv.open`, which only --same-cluster makes a folder again. It will give out again the versions "
+    "and lock tokens that came after the export; after `shardkv backup --folder` and `shardkv restore` it does not"
+)
 
 
 def restore_peer(file: Path, directory: Path) -> Row:
@@ -439,7 +443,8 @@ def restore_peer(file: Path, directory: Path) -> Row:
         write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
 
     found = import_peer(file, directory, manifest.cluster, admit)
-    return {**found, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
+    warning = OF_FOLDER if not any(stamp.cluster) else "" if has_floor else NO_FLOOR
+    return {**found, "cluster": manifest.cluster.hex(), "warning": warning and f"{file} {warning}"}
 
 
 def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:

@@ -158,3 +158,10 @@ def test_a_restore_without_room_frees_it_and_no_leftover_stops_the_next(file, tm
     (left / "data.mdb").write_text("cut off")
     do("restore", file, "--folder", new)
     assert do("get", "a", "--dir", new) == "2"
+
+
+def test_a_folder_is_not_taken_for_a_cluster(file, tmp_path):
+    assert "of a folder" in do("backup", tmp_path / "c", "--dir", tmp_path / "old")
+    do("inspect", "export", tmp_path / "old", tmp_path / "e")
+    told = do("inspect", "import", tmp_path / "e", tmp_path / "new/server-0-0")
+    assert "shardkv backup --folder" in told and "upgrade" not in told
