@@ -98,10 +98,12 @@ async def _prepare(folder: Path) -> Addresses:
     """Returns the groups of cluster.toml. The controllers of a cluster of `up` run afterwards."""
     from shardkv.tools.cluster.copies import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
+    from shardkv.tools.cluster.old_keys import refuse_half_restored
     from shardkv.tools.cluster.renewal import are_lost, named_addresses, renew_controllers, start_controllers
 
     cluster = LocalCluster(folder, tell)
     await refuse_copy(cluster)
+    refuse_half_restored(cluster.manifest)
     if are_lost(cluster):
         await renew_controllers(cluster)
     elif cluster.manifest.local and cluster.running():

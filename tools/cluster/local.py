@@ -635,6 +635,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 raise ClusterError(f"{name} is not made yet: run `shardkv up`")
             if not self.manifest.groups[gid].active:
                 raise ClusterError(f"group {gid} was removed: `shardkv group add {gid}` starts its peers, and it joins")
+            self._must_have_floor([name])
             report = UpReport()
             self.start_one(name, report)
             if report.running:
@@ -642,6 +643,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             if report.troubles:
                 raise ClusterError(report.troubles[name])
             await self.process(name).wait_event("listening", limit_s)
+
+    def _must_have_floor(self, names: Sequence[str]) -> None:
+        """Raise `ClusterError` if one of these peers would start, and might give out the versions of the exported cluster."""
+        if imported(self.manifest) is not None and not set(names) <= set(self.running()):
+            raise ClusterError(f"{self.folder}: its imported peers have no floor of versions yet: run `shardkv up`")
 
     def pause(self, name: str) -> None:
         """Stop the process of a peer for a while (SIGSTOP)."""
@@ -681,6 +687,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         manifest = self.manifest
         if not manifest.local or not manifest.published:
             raise ClusterError(f"{self.folder}: not a running cluster on this machine: run `shardkv up`")
+        if gid in manifest.groups and manifest.groups[gid].active:
+            self._must_have_floor(manifest.names(gid))
         if gid not in manifest.groups:
             Layout(replicas=replicas)
             used = {parse_address(a)[1] for group in manifest.groups.values() for a in group.addresses}

@@ -10,6 +10,7 @@ from shardkv.places import CA_FILE, peer_name, settings_file
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.tools.cluster.local import LocalCluster, WrongCall
+from shardkv.tools.cluster.old_keys import refuse_half_restored
 from shardkv.tools.cluster.peer_calls import controller_client, leader_among, network
 from shardkv.tools.cluster.settings import (
     GroupSpec,
@@ -65,6 +66,7 @@ async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequen
     """Write the files of a new group, unless they are there. If its peers run, let it join. Returns whether it has joined.
     Raises `WrongCall`, `SettingsError` and the errors of the controllers' client."""
     with cluster.locked(there=True):
+        refuse_half_restored(cluster.manifest)
         manifest = _write_group(cluster.folder, cluster.manifest, gid, tuple(addresses))
     async with network(manifest.cluster, manifest.token) as rpc:
         if await leader_among(rpc, cluster.addresses(gid)) is None:

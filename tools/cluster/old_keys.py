@@ -57,6 +57,14 @@ def imported(manifest: Manifest) -> Imported | None:
     return Imported(cluster, int(num)) if manifest.source.startswith(IMPORT) and num.isdecimal() else None
 
 
+def refuse_half_restored(manifest: Manifest) -> None:
+    """Call this before anything but the restore makes a first configuration. Raises `Refused`."""
+    from shardkv.errors import Refused
+
+    if manifest.source.startswith(RESTORE):
+        raise Refused("the restore of this cluster is not finished: run `shardkv restore` again with the same backup")
+
+
 def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
     """A controller in this process, on the records of the cluster's controllers. It needs the secret, and waits for ever."""
     from shardkv.client.api import make_group_client

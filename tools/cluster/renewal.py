@@ -24,6 +24,7 @@ from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.local import ASK_AGAIN_S, END_S, USABLE_S, ClusterError, LocalCluster, UpReport, WrongCall
+from shardkv.tools.cluster.old_keys import refuse_half_restored
 from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
 from shardkv.tools.cluster.peer_directory import aside_place, refuse_foreign, set_aside
 from shardkv.tools.cluster.processes import has_data
@@ -53,6 +54,7 @@ async def refuse_if_used(folder: Path, joining: int) -> None:
     """Before a first configuration with this group: raise `Refused` if the cluster in `folder` has had one. Controllers
     that have just started may not have heard of the other groups yet."""
     manifest = need_manifest(folder)
+    refuse_half_restored(manifest)
     if manifest.published:
         raise Refused(f"the cluster has had a configuration: {REBUILD_THEM}")
     others = {

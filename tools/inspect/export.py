@@ -32,7 +32,7 @@ from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_member
 from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
 from shardkv.raftlog.types import OPERATIONS_LEVEL, EntryKind, Member, Membership
 from shardkv.store.data_file import GENERATION
-from shardkv.store.directory import locked_directory, make_directory, sync_directory
+from shardkv.store.directory import has_owner, locked_directory, make_directory, sync_directory
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
@@ -435,6 +435,8 @@ def restore_peer(file: Path, directory: Path) -> Row:
         raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
     # The controllers' level is the cluster's.
     has_floor = before is not None or level_of(stamp.version) >= OPERATIONS_LEVEL
+    if has_floor:
+        _must_be_stopped(folder, manifest)
 
     def admit(made: Path) -> None:
         """The manifest comes first: after a crash, no peer may be there that `up` would start without its floor."""
@@ -445,6 +447,15 @@ def restore_peer(file: Path, directory: Path) -> Row:
     found = import_peer(file, directory, manifest.cluster, admit)
     warning = OF_FOLDER if not any(stamp.cluster) else "" if has_floor else NO_FLOOR
     return {**found, "cluster": manifest.cluster.hex(), "warning": warning and f"{file} {warning}"}
+
+
+def _must_be_stopped(folder: Path, manifest: Manifest) -> None:
+    """Running controllers would lead clients to the new peer before it has its floor."""
+    for name in manifest.names():
+        if has_owner(folder / name / "state"):
+            raise CannotOpen(
+                f"{folder / name} runs: stop its cluster with `shardkv down`, import, and run `shardkv up`"
+            )
 
 
 def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifest:

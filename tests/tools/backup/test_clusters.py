@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from contextlib import ExitStack, asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from random import Random
@@ -16,9 +17,10 @@ from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup.floor import number_for
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import check_history
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
+from shardkv.tools.cluster.old_keys import RESTORE
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import read_manifest
+from shardkv.tools.cluster.settings import read_manifest, write_manifest
 from shardkv.tools.inspect.export import export_peer, restore_peer
 from shardkv.tools.process_cluster import ProcessCluster
 
@@ -213,3 +215,38 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
     with pytest.raises(CannotOpen, match="another cluster"):
         imported("two", "after", "other")
     assert not list((tmp_path / "two").glob("server-1-*"))
+
+
+async def test_nothing_but_the_restore_gives_a_half_restored_cluster_its_configuration(tmp_path):
+    at = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    await do("init", "--out", tmp_path, "--ctrl", at[0], "--group", at[1])
+    write_manifest(tmp_path, replace(read_manifest(tmp_path), source=f"{RESTORE}00:5"))
+    command = [sys.executable, "-m", "shardkv.tools.serve", "--new", tmp_path / "server-0-0.toml"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as controller:
+        try:
+            for words in (("ctrl", "join", 1), ("ctrl", "rebuild"), ("group", "add", 2, "--address", at[2])):
+                assert "run `shardkv restore` again" in await do(*words, "--dir", tmp_path, code=2)
+        finally:
+            controller.kill()
+
+
+async def test_no_imported_peer_serves_before_it_has_its_floor(tmp_path):
+    async with ProcessCluster(tmp_path / "old", **SMALL) as old, old.client() as kv:
+        highest = max([await kv.put(key, b"v") for key in "abcd"])
+        for gid in range(3):
+            await do("inspect", "export", old.folder / f"server-{gid}-0", tmp_path / f"{gid}.skv")
+
+    async with ended(tmp_path / "new") as new:
+        last = "inspect", "import", tmp_path / "2.skv", new.folder / "server-2-0"
+        for gid in range(2):
+            restore_peer(tmp_path / f"{gid}.skv", new.folder / f"server-{gid}-0")
+        await new.up(Layout())
+        assert "shardkv down" in await do(*last, code=1)
+        await new.down()
+        await do(*last)
+        for start in (partial(new.start, "server-2-0"), partial(new.start, "server-0-0"), partial(new.add_group, 2, 1)):
+            with pytest.raises(ClusterError, match="no floor"):
+                await start()
+        await new.up(Layout())
+        async with shardkv.connect(new.folder) as kv:
+            assert min([await kv.put(key, b"w") for key in "abcd"]) > highest + (1 << 40)
