@@ -618,6 +618,8 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
         return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
+    if membership.level >= OPERATIONS_LEVEL and not membership.is_near(incarnation):
+        return f"incarnation {incarnation} is not near to that of a member"
     if not may_change_membership(state, leader):
         return "the leader or the membership has just changed: try again in a moment"
     if now - leader.progress[peer].heard < state.config.election_max_s:

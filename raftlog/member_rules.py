@@ -10,6 +10,8 @@ its own term are committed. So a majority of one membership and a majority of th
 * **A leader does not remove itself.** It hands over, and the next leader does it. A removed peer gets no more entries,
   so no peer has its own removal in its log.
 * **No removal takes the majority away**: a majority of the voters that stay must have just answered a heartbeat.
+* **A new incarnation is near to a member's** (`Membership.is_near`). `shardkv ctrl renew` makes a second group with the
+  name of a first, and with incarnations that are far from it. So neither takes a peer of the other for a new member.
 
 A peer may be behind, and so must not go by its own membership in two places. It votes if it is asked, also if it believes
 that it is a learner: the candidate may need this vote. And it listens to peers whose numbers are new to it: one of them
@@ -43,6 +45,14 @@ def needed_incarnation(state: CoreState, peer: PeerId) -> int | None:
     if known is None:
         return None if agreed.has_removed(peer) else 0
     return state.membership.incarnation_of(peer) or known
+
+
+def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
+    """The peer belongs to another group of this name. `first` counts until this peer has a log."""
+    agreed = state.committed_membership if state.committed_membership.voters else first
+    if agreed.level < OPERATIONS_LEVEL and peer in agreed.peers:
+        return False
+    return not agreed.is_near(incarnation)
 
 
 def is_confirmed(state: CoreState, leader: Leader, context: int) -> bool:
@@ -88,7 +98,7 @@ def _against_adding(members: Membership, new: Member) -> str:
         return f"a group has at most {MAX_VOTERS} peers: remove one first"
     if new.id != members.next_id:
         return f"the next peer of this group has the number {members.next_id}, not {new.id}: no number is used twice"
-    return ""
+    return "" if members.is_near(new.incarnation) else f"incarnation {new.incarnation} is not near to that of a member"
 
 
 def promote(state: CoreState, leader: Leader, now: float) -> None:

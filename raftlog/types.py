@@ -53,6 +53,9 @@ FIRST_LEVEL = 1
 OPERATIONS_LEVEL = 4
 """From this level on, groups change their members, and shards and controllers can be restored."""
 
+NEAR = 1 << 31
+"""From `OPERATIONS_LEVEL` on, the incarnations that descend from one peer's are closer to it than this."""
+
 LEVEL = 4
 """The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
 
@@ -140,6 +143,10 @@ class Membership:
     def has_removed(self, peer: PeerId) -> bool:
         """The peer is no member, and its number is used up."""
         return peer < self.next_id and peer not in self.peers
+
+    def is_near(self, incarnation: int) -> bool:
+        """A present or later member may have this incarnation: each new one is close to that of a member."""
+        return any(abs(incarnation - m.incarnation) < NEAR for m in self.voters + self.learners)
 
     def incarnation_of(self, peer: PeerId) -> int | None:
         """The incarnation that this peer must have; None if it is not a member."""

@@ -483,6 +483,8 @@ class TcpServer:
         """The handshakes of the peers that are connected, the newest last."""
         self.on_peer: Callable[[int, str], None] = lambda peer, address: None
         """Called when a peer of the group has connected, with the address that it names, or ""."""
+        self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
+        """Whether this peer belongs to another group of the same name."""
         self.clients = 0
         self.connections = 0
         self.counts = PortCounts()
@@ -768,6 +770,8 @@ class TcpServer:
         # A later incarnation is allowed: this peer may not know it yet (`shardkv.raftlog.membership`).
         if hello.incarnation < wanted:
             return f"peer {hello.sender} has incarnation {hello.incarnation}; the membership says {wanted}"
+        if self.is_stranger(hello.sender, hello.incarnation):
+            return f"peer {hello.sender} with incarnation {hello.incarnation} is no member of this group {self._gid}"
         if hello.level < LEVEL and hello.level < (level := self._level()):
             return (
                 f"group {self._gid} is at level {level}, which peer {hello.sender} does not offer: use a newer program"

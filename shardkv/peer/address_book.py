@@ -19,6 +19,7 @@ import trio
 from shardkv.peer.members import GroupMembers, checked_address, members_at
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.member_rules import is_stranger
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpTransport
@@ -153,12 +154,18 @@ class MemberWatch:
         if may_have_changed and (missed or not all(map(self._hears, others))):
             known = [book.peers[peer] for peer in others if peer in book.peers]
             answers = list((await members_at(self._rpc, self._settings.gid, known)).values())
-        if any(answer.membership.has_removed(state.me) for answer in answers):
+        if any(map(self._says_removed, answers)):
             return True
         for peer in sorted({*missed, *(peer for one in answers for peer in one.reached - book.peers.keys())}):
             told = [one.addresses[peer] for one in answers if peer in one.reached]
             await self._try(peer, [*([self._named[peer]] if peer in self._named else []), *told])
         return False
+
+    def _says_removed(self, answer: GroupMembers) -> bool:
+        """A peer of another group of this name may listen where a member was. Its word does not count."""
+        state, told = self._state, answer.membership
+        first = self._settings.membership
+        return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)
 
     async def _try(self, peer: int, addresses: Sequence[str]) -> None:
         """Use the first of these addresses at which the peer answers, unless it does at the one in the book."""

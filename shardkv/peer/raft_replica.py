@@ -31,7 +31,7 @@ from shardkv.raftlog.codec import array
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.integrity import Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
-from shardkv.raftlog.member_rules import needed_incarnation
+from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpTransport
@@ -242,6 +242,7 @@ class RaftReplica(Replica):
     def use_port(self, port: TcpServer) -> None:
         """See `Replica`."""
         self._offered, port.on_peer = port.offered, self._members.on_hello
+        port.is_stranger = partial(is_stranger, self.node.core.state, self.settings.membership)
         self._log.before_commit = port.flush
 
     def transfer(self, to: int) -> bool:

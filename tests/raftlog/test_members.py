@@ -10,8 +10,9 @@ import trio
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
 from shardkv.raftlog.member_changes import add_member, remove_member
-from shardkv.raftlog.member_rules import needed_incarnation
-from shardkv.raftlog.types import OPERATIONS_LEVEL, LogId, Member, Membership
+from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
+from shardkv.raftlog.storage import EMPTY
+from shardkv.raftlog.types import NEAR, OPERATIONS_LEVEL, LogId, Member, Membership
 from shardkv.tools.sim.checks import check_peers
 from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.world import simulate
@@ -72,6 +73,18 @@ def test_a_leader_hands_over_before_it_goes_and_its_number_is_used_up():
         assert new.is_leader() and new.core.state.term == term
         assert "no number is used twice" in (await add_member(new, Member(me, 9))).why
         assert [needed_incarnation(new.core.state, peer) for peer in (me, 3)] == [None, 0]
+
+    simulate(body)
+
+
+def test_a_peer_with_a_far_incarnation_is_a_stranger_and_never_becomes_a_member():
+    async def body(world):
+        _, leader = await started(world)
+        state, far = leader.core.state, 2 * NEAR
+        assert "not near" in (await add_member(leader, Member(3, far))).why
+        assert "not near" in leader.replace_member((state.me + 1) % 3, far).why
+        assert is_stranger(state, EMPTY, 3, far) and is_stranger(state, EMPTY, 1, far)
+        assert not is_stranger(state, EMPTY, 3, 70_000)
 
     simulate(body)
 

@@ -28,7 +28,7 @@ from shardkv.tools.cluster.local import ClusterError, LocalCluster, UpReport, Wr
 from shardkv.tools.cluster.new_files import certificates_for, check_free, write_certificates
 from shardkv.tools.cluster.peer_calls import controller_client, locate_group, network, peer_statuses
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, has_data, is_vacant
-from shardkv.tools.cluster.settings import MAX_INCARNATION, GroupSpec, Manifest, write_manifest, write_peer_settings
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest, write_peer_settings
 
 AGREE_S = 30.0
 """How long a group may take to commit a change."""
@@ -169,7 +169,8 @@ def _address_for(change: _Change, found: GroupMembers, given: str | None) -> str
 
 
 async def _admit(change: _Change, found: GroupMembers) -> tuple[GroupMembers, LogId]:
-    incarnation = found.membership.incarnation_of(change.peer) or 1 + secrets.randbelow(MAX_INCARNATION // 2)
+    lowest = min(voter.incarnation for voter in found.membership.voters)  # see `Membership.is_near`
+    incarnation = found.membership.incarnation_of(change.peer) or lowest + secrets.randbelow(1 << 16)
     change.cluster.tell(f"group {change.gid} takes {change.name} as a learner")
     at = await change.commit(found, Method.PEER_ADD, incarnation)
     return await change.members(at.index), at

@@ -20,7 +20,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import settings_file
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, NEAR
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.local import ASK_AGAIN_S, END_S, USABLE_S, ClusterError, LocalCluster, UpReport, WrongCall
@@ -41,8 +41,8 @@ from shardkv.tools.cluster.stored_level import stamped_level
 
 ASK_S = 3.0
 """How long the old controllers get to show that they work."""
-MARGIN = 1 << 32
-"""`peer replace` on other machines may have raised the incarnations, but not by this much."""
+MARGIN = 2 * NEAR
+"""No old controller's incarnation is near to a new one's, whatever `peer add` and `peer replace` did on other machines."""
 
 
 def named_addresses(manifest: Manifest, gid: int) -> dict[str, str]:

@@ -25,6 +25,7 @@ from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, UpRe
 from shardkv.tools.cluster.members import add_peer, remove_peer
 from shardkv.tools.cluster.peer_calls import controller_client, network
 from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.renewal import renew_controllers
 from shardkv.tools.cluster.settings import read_settings, share_token
 from shardkv.tools.inspect.verdict import judge
 from tests.test_readme import Shell
@@ -99,6 +100,26 @@ def test_a_client_follows_a_group_and_controllers_whose_only_peers_are_exchanged
     (cluster.folder / "server-1-0.removed").rename(cluster.folder / "server-1-0")  # as it stays on another machine
     verdict = judge([cluster.folder])
     assert verdict.result == "fine" and any("was removed" in one.text for one in verdict.findings), verdict.findings
+
+
+@pytest.mark.slow
+def test_new_controllers_refuse_an_old_one_whose_number_is_new_to_them(cluster: LocalCluster, shell: Shell) -> None:
+    old = cluster.folder / "old"
+
+    async def play() -> None:
+        await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1))
+        await add_peer(cluster, "server-0-1")
+        old.mkdir()
+        shutil.copy(cluster.folder / "server-0-1.toml", old)
+        await remove_peer(cluster, "server-0-1")
+        await renew_controllers(cluster)
+
+    trio.run(play)
+    (cluster.folder / "server-0-1.removed").rename(old / "server-0-1")
+    shell.run(f"shardkv serve {old}/server-0-1.toml &")
+    until(lambda: (status := trio.run(cluster.peer, "server-0-0")) and status["port"]["refused"] > 3)
+    status = trio.run(cluster.peer, "server-0-0")
+    assert status["role"] == "leader" and [member[0] for member in status["members"]] == [0]
 
 
 @pytest.mark.slow
