@@ -73,7 +73,17 @@ class Comparison:
         known[at] = state_hash
         while len(known) > KEPT:
             del known[min(known)]
+        self._forget_removed(membership)
         self._judge(at, membership)
+
+    def _forget_removed(self, membership: Membership) -> None:
+        """They send no more hashes, so nothing else would end what they have caused."""
+        for peer in [peer for peer in self._hashes if membership.has_removed(peer)]:
+            del self._hashes[peer]
+            self.diverged.pop(peer, None)
+            at = self.undecided
+            if at is not None and len({known[at] for known in self._hashes.values() if at in known}) < 2:
+                self.undecided = None
 
     def _judge(self, at: LogId, membership: Membership) -> None:
         told = {m.id: known[at] for m in membership.voters if at in (known := self._hashes.get(m.id, {}))}

@@ -56,6 +56,14 @@ def test_a_peer_that_is_right_again_is_no_longer_odd() -> None:
     assert (found.diverged, found.agreed) == ({}, LogId(2, 512))
 
 
+@pytest.mark.parametrize("hashes", [{0: b"a", 1: b"b"}, {0: b"a", 1: b"a", 2: b"b"}])
+def test_a_peer_that_was_removed_differs_no_longer(hashes: dict[int, bytes]) -> None:
+    found = compared(hashes, len(hashes))
+    assert found.diverged or found.undecided
+    found.hear(0, LogId(2, 257), b"c", Membership(members(len(hashes) - 1).voters, next_id=len(hashes)))
+    assert (found.diverged, found.undecided) == ({}, None)
+
+
 def test_what_comes_late_changes_no_later_verdict() -> None:
     found = compared({0: b"a", 1: b"a"}, at=LogId(2, 512))
     for peer, state_hash in ((0, b"x"), (1, b"x"), (2, b"y")):
