@@ -326,7 +326,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
 def remove_member(peer_name: str, folder: Path, as_json: bool) -> None:
     """Remove a peer from its group for good, whether it runs or not. If it leads, it hands over first. Then it ends.
 
-    It is refused, with exit code 2, if the voters that stay and answer would be no majority. If the command is
+    It is refused, with exit code 2, if the voters that stay and work would be no majority. If the command is
     interrupted, run it again. If `shardkv up` runs the cluster, the peer's directory is kept as NAME.removed.
 
     \b

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from shardkv.errors import KvError, Unavailable
+from shardkv.errors import KvError, Refused, Unavailable
 from shardkv.peer.members import GroupMembers, change_members
 from shardkv.places import peer_name, settings_file, split_name
 from shardkv.protocol import Method
@@ -24,11 +24,13 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LogId
 from shardkv.store.directory import sync_directory
+from shardkv.tools.cluster.health import STILL_COUNTS, GroupHealth
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.new_files import certificates_for, check_free, write_certificates
-from shardkv.tools.cluster.peer_calls import controller_client, locate_group, network, peer_statuses
+from shardkv.tools.cluster.peer_calls import controller_client, locate_group, network, peer_statuses, running
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, has_data, is_vacant
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest, write_peer_settings
+from shardkv.tools.cluster.survey import survey_group
 
 AGREE_S = 30.0
 """How long a group may take to commit a change."""
@@ -229,6 +231,7 @@ async def remove_peer(cluster: LocalCluster, name: str) -> None:
             found = await change.members()
             if not _gone(found, change.peer):
                 await _until_known(change, found)
+                refuse_if_needed(await survey_group(cluster, change.gid), change.peer)
                 cluster.tell(f"group {change.gid} removes {name}")
                 found = await change.members((await change.commit(found, Method.PEER_REMOVE)).index)
             await change.write(change.planned(found, {}), found)
@@ -257,24 +260,33 @@ async def _are_known(change: _Change, addresses: Collection[str]) -> bool:
     return all(set(addresses) <= set(status["controllers"]) for status in statuses.values() if status["gid"])
 
 
-# --- stop ------------------------------------------------------------------------------------------------------------
+# --- a majority without the peer -------------------------------------------------------------------------------------
 
 
 async def stop_warning(cluster: LocalCluster, name: str) -> str:
     """One line if the group of this peer has no majority without it; otherwise ""."""
-    manifest, numbers = cluster.manifest, split_name(name)
-    if numbers is None or numbers[0] not in manifest.groups:
+    numbers = split_name(name)
+    if numbers is None or numbers[0] not in cluster.manifest.groups:
         return ""
-    gid, addresses = numbers[0], cluster.addresses(numbers[0])
-    async with network(manifest.cluster, manifest.token) as rpc:
-        if (found := await locate_group(rpc, gid, addresses.values())) is not None:
-            addresses = {peer_name(gid, peer): found.addresses.get(peer, "") for peer in found.membership.voting}
-        statuses = await peer_statuses(rpc, addresses)
-    working = [
-        other
-        for other, status in statuses.items()
-        if other != name and status["mode"] == "voter" and status["leader"] is not None
-    ]
-    if name not in statuses or 2 * len(working) > len(addresses):
+    gid, peer = numbers
+    group = await survey_group(cluster, gid)
+    if all(row["peer"] != peer for row in running(group.members)) or group.survives(stopped=peer) >= 0:
         return ""
-    return f"without {name}, only {len(working)} of the {len(addresses)} voters of group {gid} work: it cannot serve"
+    working = len(group.working - {peer})
+    return f"without {name}, only {working} of the {len(group.voters)} voters of group {gid} work: it cannot serve"
+
+
+def refuse_if_needed(group: GroupHealth, peer: int) -> None:
+    """Raise `Refused` if the group works only with this peer. The leader checks that too, and at the last moment. But it
+    also counts a voter that answers and is far behind, or has diverged."""
+    staying = group.voters - {peer}
+    if group.leader is None or peer not in group.working or not staying or group.survives(removed=peer) >= 0:
+        return
+    problems = ", ".join(
+        f"{peer_name(group.gid, other)} ({min(group.problems[other].keys() - STILL_COUNTS).value})"
+        for other in sorted(staying - group.working)
+    )
+    raise Refused(
+        f"without {peer_name(group.gid, peer)}, only {len(staying & group.working)} of {len(staying)} voters would work, "
+        f"which is no majority: first bring back or remove {problems}"
+    )

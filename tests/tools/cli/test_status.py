@@ -11,12 +11,14 @@ from click.testing import CliRunner
 
 from shardkv.client.router import QUERY, Routing, encode_routing
 from shardkv.config import ShardConfig
+from shardkv.errors import Refused
 from shardkv.peer.status import PATIENCE_S, WRITES_LOST, PeerStatus
 from shardkv.places import split_name
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster import survey
+from shardkv.tools.cluster.members import refuse_if_needed
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest
 
 NEW_KEYS = ("members", "followers", "controllers_unheard_s")
@@ -254,6 +256,15 @@ def test_a_group_says_whether_it_can_do_without_a_peer():
     group = virtually(survey._settled, peers, start, 1).groups[1]
     assert [group.survives(stopped=peer) for peer in range(3)] == [-1, -1, 0]
     assert [group.survives(removed=peer) for peer in range(3)] == [-1, -1, 0]
+
+
+def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
+    peers = Peers(THREE)
+    peers.said[1, 0]["followers"] = [[1, None, 0], [2, "behind", 9000]]
+    group = virtually(survey._settled, peers, survey._Start([address(0, 0)]), 1).groups[1]
+    with pytest.raises(Refused, match=r"only 1 of 2 voters .* server-1-2 \(behind\)"):
+        refuse_if_needed(group, 1)
+    refuse_if_needed(group, 2)
 
 
 def test_a_paused_and_a_dead_peer_do_not_count():
