@@ -239,8 +239,11 @@ def played(player: Player, operation: Operation, command: Command | None) -> Row
     return outcome | {"text": outcome_words(command, outcome)}
 
 
-def _record(player: Player, command: Command | None) -> ShardRecord | None:
-    """The record of a command's shard without its time. It changes with each of the shard's rows."""
+def _record(player: Player, command: Command | None) -> ShardRecord | list[ShardRecord] | None:
+    """The record of a command's shard without its time. It changes with each of the shard's rows. A floor may change all
+    records."""
+    if isinstance(command, RaiseFloor):
+        return player.machine.records(player.view, slice(None))
     count = player.machine.shard_count(player.view)
     shard = None if command is None else shard_for(command, count)
     if shard is None or shard >= count:

@@ -1,6 +1,7 @@
 """Backups, restores and imports with real processes."""
 
 import json
+import re
 import subprocess
 import sys
 from contextlib import ExitStack, asynccontextmanager
@@ -211,6 +212,9 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
             assert min(versions) > highest and not new.manifest.source
             assert str(number_for(highest := max(versions))) in await do("ctrl", "history", "--dir", new.folder)
             await new.down()
+    peer = tmp_path / "second" / names[2]  # it has both shards
+    assert "row by row" in await do("inspect", "replay", peer, "--to-index", "applied")
+    assert re.search(r"versions above \d+ +-> done", await do("inspect", "log", peer, "--outcomes"))
     export_peer(tmp_path / "first" / names[1], tmp_path / "other-server-1-0")
     with pytest.raises(CannotOpen, match="another cluster"):
         imported("two", "after", "other")
