@@ -63,6 +63,23 @@ def test_a_shard_is_as_of_one_moment_whatever_happens_while_it_is_read(event):
     simulate(body, seed=1)
 
 
+def test_a_deposed_leader_shows_no_shard():
+    async def body(world):
+        cluster = await filled(world)
+        group = cluster.group(1)
+        old, names = await group.wait_leader(), group.names
+        peer = GroupCaller(world.net.rpc(cluster._client_host()), 1, [names[old]], rng=Random(1))
+        assert (await peer.attempt(Method.BACKUP_OPEN, [0, b"a" * 16], 2)).reply[0] == Code.OK
+        world.net.isolate(names[old], [name for number, name in names.items() if number != old])
+        assert group.leaders() == [old]  # it does not know yet that the others may have gone on
+        reply = (await peer.attempt(Method.BACKUP_OPEN, [0, b"b" * 16], 20)).reply
+        assert reply is None or reply[0] != Code.OK
+        await cluster.client().put_many(dict.fromkeys(KEYS, b"new"))
+        assert await values(cluster) == dict.fromkeys(KEYS, b"new")
+
+    simulate(body, seed=1)
+
+
 def test_a_shard_that_nobody_serves_is_named_and_only_an_admin_may_ask():
     async def body(world):
         cluster = await filled(world, replicas=1)
