@@ -92,12 +92,12 @@ def _against_adding(members: Membership, new: Member) -> str:
         return ""
     if members.is_voter(new.id):
         return f"peer {new.id} is a voter already. If its disk is lost, use `shardkv peer replace`"
-    if members.learners:
+    if members.learners and not members.has_removed(new.id):
         return f"peer {members.learners[0].id} is still a learner: start it and wait until it votes, or remove it"
-    if len(members.voters) >= MAX_VOTERS:
-        return f"a group has at most {MAX_VOTERS} peers: remove one first"
     if new.id != members.next_id:
         return f"the next peer of this group has the number {members.next_id}, not {new.id}: no number is used twice"
+    if len(members.voters) >= MAX_VOTERS:
+        return f"a group has at most {MAX_VOTERS} peers: remove one first"
     return "" if members.is_near(new.incarnation) else f"incarnation {new.incarnation} is not near to that of a member"
 
 

@@ -73,6 +73,8 @@ def test_a_leader_hands_over_before_it_goes_and_its_number_is_used_up():
         assert new.is_leader() and new.core.state.term == term
         assert "no number is used twice" in (await add_member(new, Member(me, 9))).why
         assert [needed_incarnation(new.core.state, peer) for peer in (me, 3)] == [None, 0]
+        await add_member(new, Member(3, 1))
+        assert "no number is used twice" in (await add_member(new, Member(me, 9))).why
 
     simulate(body)
 
