@@ -634,7 +634,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             if not self.manifest.groups[gid].created:
                 raise ClusterError(f"{name} is not made yet: run `shardkv up`")
             if not self.manifest.groups[gid].active:
-                raise ClusterError(f"group {gid} was removed: `shardkv group add {gid}` starts its peers, and it joins")
+                way = f"unless it was given up, `shardkv group add {gid}` starts its peers, and it joins"
+                raise ClusterError(f"group {gid} was removed: {way}")
             self._must_have_floor([name])
             report = UpReport()
             self.start_one(name, report)
@@ -670,6 +671,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def add_group(self, gid: int, replicas: int, limit_s: float = USABLE_S) -> None:
         """Start the peers of a group and let it join. The group is created if there is none. May be repeated."""
         with self.locked(there=True):
+            await self._refuse_retired(gid)
             manifest, report = self._start_group(gid, replicas)
             async with network(manifest.cluster, manifest.token) as rpc:
                 try:
@@ -681,6 +683,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                             await client.join({gid: manifest.groups[gid].addresses})
                 except trio.TooSlowError:
                     raise ClusterError(f"group {gid} has not joined after {limit_s:.0f} s") from None
+
+    async def _refuse_retired(self, gid: int) -> None:
+        """The peers of a group that was given up must not start, and cluster.toml must not expect them."""
+        from shardkv.ctrler.api import repairs
+
+        manifest = self.manifest
+        if gid in manifest.groups and not manifest.groups[gid].active and self.running(0):
+            async with network(manifest.cluster, manifest.token) as rpc:
+                if gid in (await repairs(controller_client(rpc, manifest.controllers)))[1]:
+                    raise WrongCall(f"group {gid} was given up, and its number is not used again: take another one")
 
     def _start_group(self, gid: int, replicas: int) -> tuple[Manifest, UpReport]:
         """Start the peers of a group, which is created if there is none. The caller must hold the lock."""

@@ -168,6 +168,8 @@ async def test_two_of_three_machines_are_lost(tmp_path):
         await cli(cluster, "recover", 1, 2, *sources, "--to", 3, typed=b"yes\n")
         assert await values(cluster) == survived
         await cli(cluster, "recover", 1, 2, *sources, "--to", 3)  # nothing is left to do
+        assert "group 2 was given up" in await cli(cluster, "group", "add", 2, code=2)
+        assert not cluster.manifest.groups[2].active and not cluster.running(2)
         for _ in range(2):  # it hears it from the controllers, and remembers it
             old = cluster.process("server-1-0")
             old.start(folder / "server-1-0.toml")
