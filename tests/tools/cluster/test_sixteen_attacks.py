@@ -300,7 +300,10 @@ def test_identity_of_a_peer_cannot_be_taken_and_a_stranger_is_told_no_id(target:
 
 
 def test_term_that_cannot_be_is_refused_even_from_a_peer(target: Target) -> None:
-    hello = Hello(Kind.PEER, target.cluster._local.manifest.cluster, 1, incarnation=MAX_INT - 1)
+    manifest = target.cluster._local.manifest
+    stranger = Hello(Kind.PEER, manifest.cluster, 1, incarnation=MAX_INT - 1)
+    assert target.connect().greet(stranger, manifest.secret).answer is Answer.REFUSED
+    hello = Hello(Kind.PEER, manifest.cluster, 1, incarnation=manifest.groups[1].incarnations[0])
     before = target.status()["term"]
     for role, token in target.tokens.items():
         line = target.connect()
