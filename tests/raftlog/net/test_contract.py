@@ -117,13 +117,23 @@ def test_a_call_without_an_answer_fails_at_its_deadline_and_may_have_taken_effec
         requests = Requests(None)
         await world.start(0, requests)
         rpc = await world.rpc()
+
+        async def taken(count: int) -> None:
+            while len(requests.taken) < count:
+                await trio.sleep(0.01)
+
+        async with trio.open_nursery() as nursery:  # the handshake may take longer than the deadline below
+            nursery.start_soon(call, rpc, world, 0)
+            await taken(1)
+            nursery.cancel_scope.cancel()
         before = trio.current_time()
         failed = await failure(rpc, world, 0, timeout_s=0.1)
         assert failed.sent
         assert "0.1 s" in str(failed)
         waited_s = trio.current_time() - before
         assert waited_s == pytest.approx(0.1) if kind == "sim" else waited_s >= 0.1
-        assert len(requests.taken) == 1
+        await taken(2)
+        assert len(requests.taken) == 2
 
     play(kind, body)
 

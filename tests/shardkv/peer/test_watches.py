@@ -15,13 +15,13 @@ from shardkv.raftlog.state import Leader, Progress
 async def test_a_peer_says_once_that_it_does_not_hear_the_controllers(tmp_path, autojump_clock, nursery):
     answers, said = [True], []
 
-    async def call(method, args, deadline_s):
+    async def ask(take, deadline_s):
         if answers[0]:
-            return [0, []]
+            return take([])
         await trio.sleep(deadline_s)
         raise Unavailable("nobody listens")
 
-    watch = TokenWatch(Access({}), SimpleNamespace(call=call), tmp_path, lambda: None)
+    watch = TokenWatch(Access({}), SimpleNamespace(ask=ask, is_outdated=False), tmp_path, lambda: None)
     nursery.start_soon(watch.run, said.append)
     await trio.sleep(60.5)
     answers[0] = False
