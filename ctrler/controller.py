@@ -389,6 +389,7 @@ class Controller:
         if again := repairs.retired & (new.groups.keys() - old.groups.keys()):
             raise Refused(f"group {min(again)} was given up, and its number is not used again: take another one")
         moving = {gid for pair in zip(old.shards, new.shards, strict=True) if pair[0] != pair[1] for gid in pair}
+        moving |= repairs.left_out & (old.groups.keys() - new.groups.keys())  # it may have any of the missing shards
         if lost := repairs.lost & moving:
             raise Refused(
                 f"this change needs group {min(lost)}, which is lost: run `shardkv recover {min(lost)}` first"

@@ -356,3 +356,36 @@ def test_a_silent_target_refuses_the_recovery_which_can_be_run_again():
         await has_all_keys(cluster)
 
     with_keys(body)
+
+
+def test_a_group_that_a_rebuild_has_left_out_cannot_leave_before_its_recovery():
+    async def body(old, stack):
+        old.store.crash()
+        old.group(2).crash()
+        new = with_new_controllers(old)
+        control = new.controller_client()
+        new.start_group(3).crash()
+        await api.rebuild(control, addresses_of(old), [2, 3])
+        assert (await control.query()).shards_of(3) == ()  # a guess
+        with pytest.raises(Refused, match="needs group 3, which is lost"):
+            await control.leave([3])
+        await recover(new, [2, 3], [disk_of(old, stack, 2)])
+        await has_all_keys(new)
+
+    with_keys(body)
+
+
+def test_a_copy_that_was_given_up_loses_to_its_source_if_both_are_recovered():
+    async def body(old, stack):
+        await lose_target_of_a_move(old, False, trio.lowlevel.checkpoint)
+        await old.controller_client().cancel(accept_loss=True)
+        await old.client(deadline_s=30).put(IN[0], b"after the cancel")
+        old.store.crash()
+        old.group(1).crash()
+        new = with_new_controllers(old, "later")
+        await api.rebuild(new.controller_client(), addresses_of(old), [1, 2])
+        new.start_group(3)
+        await recover(new, [1, 2], [disk_of(old, stack, gid) for gid in (1, 2)], new=[3])
+        assert (await new.client().get(IN[0])).value == b"after the cancel"
+
+    with_keys(body)
