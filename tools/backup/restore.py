@@ -31,8 +31,10 @@ from shardkv.ctrler.controller import Controller, server_names
 from shardkv.ctrler.moves import ChangeOver, Move, Mover, MoveStep, ShardGroup, UnexpectedReply
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.protocol import MAX_PAGE_BYTES
+from shardkv.protocol import MAX_PAGE_BYTES, Code, RaiseFloor, encode_command
 from shardkv.raftlog.types import LEVEL
+from shardkv.replies import decode_reply, reason_of
+from shardkv.tools.backup.floor import number_for
 
 RESTORED = "restore"
 """The kind of its `Repair`."""
@@ -121,9 +123,25 @@ async def publish(controller: Controller, config: ShardConfig, groups: Groups, w
     await _jump(controller, config.num, make, "restored from a copy of the keys", wall_ms)
 
 
-async def skip_to(controller: Controller, num: int, wall_ms: Callable[[], int]) -> None:
-    """Give the configuration at least this number, and change nothing else. Waits for a change that runs."""
+async def give_floor(group: ShardGroup, floor: int) -> None:
+    """Raise the floor of the shards that a group has now. Raises `Refused`, and may wait for ever."""
+    reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
+    if reply.code is not Code.OK:
+        raise Refused(f"group {group.gid} does not take its floor of versions: {reason_of(reply)}")
+
+
+async def end_import(
+    controller: Controller, groups: Sequence[ShardGroup], exported: int, floor: int, wall_ms: Callable[[], int]
+) -> None:
+    """Give the configuration a number that fits the groups' floor. `exported` is the last change in the exports. Waits for a
+    change that runs. Raises `Refused`."""
+    state = await controller.read_state()
+    if exported and not state.current.num and state.running is None:
+        raise Refused("the controllers are not the imported ones: run `shardkv ctrl rebuild`, then `shardkv up` again")
+    num = number_for(floor)
     await _jump(controller, num, lambda current: replace(current, num=num), "imported from exports", wall_ms)
+    for group in groups:  # that change may have created shards
+        await give_floor(group, floor)
 
 
 async def _jump(

@@ -89,27 +89,24 @@ async def raise_floors(rpc: RpcClient, manifest: Manifest, gids: Sequence[int], 
     `Unavailable`, and may wait for ever."""
     from shardkv.client.group_caller import GroupCaller
     from shardkv.ctrler.upgrade import GROUP_S, raise_group
-    from shardkv.errors import Refused
     from shardkv.peer.replica import wall_ms
-    from shardkv.protocol import Code, RaiseFloor, encode_command
     from shardkv.raftlog.types import OPERATIONS_LEVEL
-    from shardkv.replies import decode_reply, reason_of
     from shardkv.tools.backup.floor import floor_for
+    from shardkv.tools.backup.restore import give_floor
 
     floor = floor_for(num, 0, wall_ms())
     for gid in gids:
         group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
         await raise_group(group, OPERATIONS_LEVEL, GROUP_S)  # it may be behind its controllers
-        reply = decode_reply(await group.command(encode_command(RaiseFloor(floor)), deadline_s=None), 0)
-        if reply.code is not Code.OK:
-            raise Refused(f"group {gid} does not take its floor of versions: {reason_of(reply)}")
+        await give_floor(group, floor)
     return floor
 
 
 async def fit_number(rpc: RpcClient, manifest: Manifest, floor: int) -> None:
-    """Let the configuration skip to a number that fits the floor. Waits for ever."""
+    """Let the configuration skip to a number that fits the floor. Raises `Refused`, and may wait for ever."""
     from shardkv.peer.replica import wall_ms
-    from shardkv.tools.backup.floor import number_for
-    from shardkv.tools.backup.restore import skip_to
+    from shardkv.tools.backup.restore import end_import
 
-    await skip_to(outside_controller(rpc, manifest), number_for(floor), wall_ms)
+    controller, exports = outside_controller(rpc, manifest), imported(manifest)
+    groups = [controller.group_at(gid, one.addresses) for gid, one in manifest.groups.items() if gid and one.active]
+    await end_import(controller, groups, exports.num if exports else 0, floor, wall_ms)

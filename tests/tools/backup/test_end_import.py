@@ -1,0 +1,49 @@
+"""The last step of an import: the configuration skips to the floor's number, and no shard stays without the floor."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.errors import Maybe, Refused
+from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
+from shardkv.tools.backup.restore import end_import, give_floor
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.world import simulate
+
+FLOOR = floor_for(1, 0, SINCE_MS)
+
+
+def with_controllers(body):
+    async def whole(world):
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=2, service=True)
+        cluster.store.start()
+        await cluster.start_group(1).wait_leader()
+        controller = cluster._controller().controller
+        await body(cluster, controller, controller.group_at(1, cluster._servers(1)))
+
+    simulate(whole, limit_s=100.0)
+
+
+def test_shards_that_an_unfinished_change_creates_get_the_floor():
+    async def body(cluster, controller, group):
+        cluster.group(1).crash()
+        with pytest.raises(Maybe):
+            await cluster.controller_client().init({1: cluster._servers(1)}, deadline_s=3)
+        cluster.store.crash()
+        cluster.group(1).start()
+        await give_floor(group, FLOOR)
+        cluster.store.start()
+        await end_import(controller, [group], 1, FLOOR, lambda: SINCE_MS)
+        assert (await cluster.controller_client().query()).num == number_for(FLOOR)
+        assert await cluster.client().put(b"key", b"value") > FLOOR
+
+    with_controllers(body)
+
+
+def test_renewed_controllers_get_no_empty_configuration():
+    async def body(cluster, controller, group):
+        with pytest.raises(Refused, match="shardkv ctrl rebuild"):
+            await end_import(controller, [group], 1, FLOOR, lambda: SINCE_MS)
+        assert (await cluster.controller_client().query()).num == 0
+
+    with_controllers(body)
