@@ -92,12 +92,13 @@ def guard_streams() -> None:
 
 
 def others_may_read_output() -> bool:
-    """Whether standard output is a file with the permission for all users to read it."""
+    """Whether standard output is a file with the permission for all users to read it. False if standard error goes there,
+    too: a warning would spoil what a program reads from that file."""
     try:
-        mode = os.fstat(sys.stdout.fileno()).st_mode
+        out, errors = (os.fstat(stream.fileno()) for stream in (sys.stdout, sys.stderr))
     except OSError:  # it is in memory
         return False
-    return stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
+    return stat.S_ISREG(out.st_mode) and bool(out.st_mode & stat.S_IROTH) and not os.path.samestat(out, errors)
 
 
 def rich_console(stream: TextIO, width: int | None = None) -> Console:

@@ -21,7 +21,7 @@ from shardkv.places import peer_name, settings_file, split_name
 from shardkv.protocol import Method
 from shardkv.raftlog.member_rules import NEEDS_UPGRADE
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import LogId
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.health import STILL_COUNTS, GroupHealth
@@ -264,12 +264,17 @@ async def _are_known(change: _Change, addresses: Collection[str]) -> bool:
 
 
 async def stop_warning(cluster: LocalCluster, name: str) -> str:
-    """One line if the group of this peer has no majority without it; otherwise ""."""
+    """One line if the group of this peer has no majority without it, or if that is not known; otherwise ""."""
     numbers = split_name(name)
     if numbers is None or numbers[0] not in cluster.manifest.groups:
         return ""
     gid, peer = numbers
-    group = await survey_group(cluster, gid)
+    try:
+        group = await survey_group(cluster, gid)
+    except Denied as refusal:
+        if not cluster.manifest.local:
+            raise
+        return f"it is not known whether group {gid} can serve without {name}: {refusal}"  # a signal needs no token
     if all(row["peer"] != peer for row in running(group.members)) or group.survives(stopped=peer) >= 0:
         return ""
     working = len(group.working - {peer})

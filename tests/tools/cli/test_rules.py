@@ -250,8 +250,24 @@ def test_a_token_that_is_lost_or_open_to_all_gets_a_word(tmp_path):
             file.chmod(mode)
             done = shell(f"> {file}", "token", "add", f"shop{mode}", *here)
             assert done.returncode == 0 and (b"chmod 600" in done.stderr) == (mode == 0o644)
+        assert shell(f"> {file} 2>&1", "token", "add", "both", *here).returncode == 0
+        assert len(file.read_text().split()) == 1
     finally:
         call("down", *here)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_peer_of_up_is_stopped_although_it_refuses_the_token(tmp_path):
+    here = ("--dir", str(tmp_path))
+    try:
+        assert call("up", "--detach", "--ctrl-peers=1", "--groups=1", "--replicas=1", *here).exit_code == 0
+        (tmp_path / "admin.token").write_text("ab" * 32)
+        done = call("peer", "stop", "server-1-0", *here)
+        assert done.exit_code == 0 and "not known whether group 1" in done.stderr, done.output
+    finally:
+        ended = call("down", *here)
+    assert ended.stdout == "1 peers ended\n"
 
 
 @pytest.mark.slow
