@@ -45,6 +45,10 @@ class HostedMachine(VersionedMachine):
         """There are no shards."""
         return False
 
+    def shard_count(self, txn: ReadTxn) -> int:
+        """There are none."""
+        return 0
+
     def scope(self, txn: ReadTxn, command: bytes) -> bytes | None:
         """See `StateMachine`."""
         return self.machine.scope(txn, command)

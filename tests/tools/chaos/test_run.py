@@ -48,7 +48,7 @@ def test_a_run_passes_and_leaves_a_report_and_no_cluster(tmp_path: Path) -> None
     words = [*sizes, "--cycles", "1", "--seed", "5", "--json", "--report", str(report)]
     done = CliRunner().invoke(cli, ["chaos", *words, "--faults", "kill-leader,partition-isolate,slow-links,leave-join"])
     assert done.exit_code == 0, done.output
-    found = json.loads(done.output)
+    found = json.loads(done.stdout)
     assert found["verdict"] == PASSED and found["acknowledged_writes"] > 0
     struck = {"kill-leader", "partition-isolate", "slow-links"}
     assert all(found["cycles"][name] >= 1 for name in struck)

@@ -57,7 +57,7 @@ class Disks:
             with MemoryEngine(disk).write() as txn:
                 fill_log(txn, spec.membership) if kind == "log" else fill_state(txn)
 
-    def open(self, directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, damage: str) -> PeerDisk:
+    def open(self, directory: Path, stamp: Stamp, machine: StateMachine, time_ms: int, *others: Any) -> PeerDisk:
         log, state = (MemoryEngine(self._disks[directory.name, kind]) for kind in ("log", "state"))
         return PeerDisk(log, state, recover(log, state, time_ms))  # type: ignore[arg-type]
 
