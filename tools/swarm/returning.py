@@ -14,10 +14,14 @@ import trio
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import Envelope, HeartbeatReply
-from shardkv.store.memory_engine import MemoryEngine
-from shardkv.tools.sim.disk import DiskConditions
+from shardkv.raftlog.recovery import recover
+from shardkv.raftlog.rsm import Rsm
+from shardkv.raftlog.storage import StateLost
+from shardkv.store.memory_engine import MAP_SIZE_BYTES, MemoryEngine
+from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE
 from shardkv.tools.sim.world import SimWorld
@@ -28,6 +32,7 @@ DELAY_S = (0.025, 0.035)
 """How long messages to and from the peer take. A snapshot needs four of them. During that time the clients write more
 than a log keeps in memory."""
 LOG_BYTES = 4_000
+RESERVE_BYTES = 100
 CAUGHT_UP = 16
 """With this delay, a peer is always about so many entries behind."""
 WRITE = encode_command(Put(b"no such key", bytes(200), 1 << 40))
@@ -78,7 +83,9 @@ class Returning:
         group, usual = self.group, RaftConfig()
         sizes = {name: getattr(usual, name) for name in ("window_messages", "window_bytes", "append_bytes_max")}
         group._config = replace(group._config, effects_bytes_max=usual.effects_bytes_max, **sizes)
-        group._limits = NodeLimits(log_bytes=LOG_BYTES, keep_bytes=0, flush_idle_s=0.05, snapshot_reserve_bytes=100)
+        group._limits = NodeLimits(
+            log_bytes=LOG_BYTES, keep_bytes=0, flush_idle_s=0.05, snapshot_reserve_bytes=RESERVE_BYTES
+        )
         self.world._disk_conditions = DiskConditions()
         for name, alive in group.peers.items():
             alive.node.core.state.config, alive.node.limits = group._config, group._limits
@@ -103,13 +110,33 @@ class Returning:
         return int.from_bytes(found[0], "big") if found else 0
 
     def _shrink(self) -> None:
-        """Shrink the peer's disk to about one and a half states. The peer needs some free space
-        to apply its own log when it starts. A real peer has its reserve for this."""
+        """Shrink the peer's disk to about one and a half states, but leave room for what its own log makes of its
+        state. The peer applies that log when it starts. A real peer has its reserve for this."""
         states = [alive.node.rsm.live.size_bytes(alive.machine.tables) for alive in self.group.peers.values()]
         disk = self.world._disks[self.group.names[self.peer], "state"]
-        disk.capacity_bytes = (
-            max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2 + 100
-        )
+        usual = max(disk.used_bytes, disk.tables["meta"].size_bytes + max(states)) + max(states) // 2
+        disk.capacity_bytes = max(usual, self._peak_bytes()) + RESERVE_BYTES
+
+    def _peak_bytes(self) -> int:
+        """The most that the peer's state takes while it applies its own log, measured on copies of its disks. It can
+        be far more than any state takes now: the log may bring a shard that the group has given away since."""
+        log, state = (self.world._disks[self.group.names[self.peer], kind].copy() for kind in ("log", "state"))
+        log.capacity_bytes = state.capacity_bytes = MAP_SIZE_BYTES
+        peak = state.used_bytes
+        try:
+            initial = recover(MemoryEngine(log), MemoryEngine(state), 0)
+        except StateLost:
+            return peak  # the peer starts with a new disk for its state
+        if initial.needs_snapshot or self.peer in self.group._damaged:
+            return peak
+        writer = SimWriter(MemoryEngine(state), lambda delay_s, act: act(), Random(0), _raise)
+        rsm = Rsm(self.group._machine(), writer, sessions_max=self.group._sessions_max)
+        entries = LogView(initial.base, initial.base_membership, initial.entries)
+        for entry in initial.entries[initial.applied.index - initial.base.index :]:
+            rsm.apply((entry,), entries.membership_at)
+            rsm.flush(lambda: None)
+            peak = max(peak, state.used_bytes)
+        return peak
 
     def _behind(self) -> int:
         found = self.group.peers.get(self.peer)
@@ -117,6 +144,10 @@ class Returning:
             raise AssertionError(f"{self.group.names[self.peer]} comes back and dies: {self.group._died}")
         commit = max((alive.node.core.state.commit for alive in self.group.peers.values()), default=0)
         return commit - found.node.rsm.applied.index
+
+
+def _raise(error: BaseException) -> None:
+    raise error
 
 
 def chosen(groups: list[SimGroup], bad: set[str], rng: Random) -> tuple[SimGroup, int] | None:

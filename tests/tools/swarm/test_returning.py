@@ -16,8 +16,9 @@ from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.returning import Returning
 
 
-def come_back(*, small_disk: bool) -> dict[str, int]:
-    """The rare branches of the leader and of the peer."""
+def come_back(*, small_disk: bool, passing_bytes: int = 0) -> dict[str, int]:
+    """The rare branches of the leader and of the peer. The peer's log ends with a value of `passing_bytes`, which is
+    not in its state yet, and which the group deletes while the peer is away."""
 
     async def body(world: SimWorld) -> dict[str, int]:
         group = SimGroup(world, 0, 3, KvMachine)
@@ -28,7 +29,13 @@ def come_back(*, small_disk: bool) -> dict[str, int]:
             await client.put(f"{number}", bytes(500))
         await trio.sleep(2.0)
         late = (leader + 1) % 3
+        if passing_bytes:
+            await client.put("passing", bytes(passing_bytes))
+            await client.put("after it", b"")
+            await trio.sleep(0.02)
         group.crash(late)
+        if passing_bytes:
+            await client.delete("passing")
         with trio.fail_after(10):
             await Returning(world, group, late, small_disk=small_disk).run()
         return group.peers[leader].node.core.state.marks | group.peers[late].node.core.state.marks
@@ -41,6 +48,10 @@ def come_back(*, small_disk: bool) -> dict[str, int]:
 def test_it_needs_one_snapshot_and_then_the_log(small_disk: bool) -> None:
     marks = come_back(small_disk=small_disk)
     assert marks["snapshot wanted"] == 1 and marks["entries read from the disk"] > 0, marks
+
+
+def test_the_small_disk_has_room_for_what_the_peer_has_in_its_own_log() -> None:
+    assert come_back(small_disk=True, passing_bytes=8000)["snapshot wanted"] == 1
 
 
 @pytest.mark.slow
@@ -56,9 +67,12 @@ def test_without_the_log_on_the_disk_it_never_catches_up(monkeypatch: pytest.Mon
     assert found.group_contains(trio.TooSlowError)
 
 
-def test_a_snapshot_beside_a_state_that_leaves_no_room_ends_the_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("passing_bytes", [0, 8000])
+def test_a_snapshot_beside_a_state_that_leaves_no_room_ends_the_peer(
+    monkeypatch: pytest.MonkeyPatch, passing_bytes: int
+) -> None:
     monkeypatch.setattr(SnapshotReceiver, "_space_for", lambda self, size_bytes: SnapshotSpace.ENOUGH)
     monkeypatch.setattr(SnapshotReceiver, "_spare_bytes", lambda self, size_bytes: -(1 << 40))
     with pytest.raises(BaseExceptionGroup) as found:
-        come_back(small_disk=True)
+        come_back(small_disk=True, passing_bytes=passing_bytes)
     assert found.group_contains(AssertionError, match="comes back and dies")
