@@ -19,6 +19,7 @@ higher one.
                                       (`shardkv.raftlog.member_rules`);
                                       a heartbeat says if its group is one of two (`shardkv.raftlog.rollback`);
                                       controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)
+    5      0.5.0  6
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
 everything as that program does. So a new command, a new stored field and a new result each need a new level.

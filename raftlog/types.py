@@ -56,7 +56,10 @@ OPERATIONS_LEVEL = 4
 NEAR = 1 << 31
 """From `OPERATIONS_LEVEL` on, the incarnations that descend from one peer's are closer to it than this."""
 
-LEVEL = 4
+SPEED_LEVEL = 5
+"""From this level on, a leader says whether it uses a lease."""
+
+LEVEL = 5
 """The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""
 
 

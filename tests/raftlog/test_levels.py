@@ -70,7 +70,7 @@ def test_the_time_of_an_entry_still_unpacks_into_two():
     ids=["entry", "base", "intent", "applied"],
 )
 @pytest.mark.parametrize(
-    ("members", "version"), [(OLD, 2), (NEW, 3), (replace(OLD, level=3), 4), (replace(OLD, level=4), 5)]
+    ("members", "version"), [(OLD, 2), (NEW, 3), *((replace(OLD, level=n), n + 1) for n in (3, 4, 5))]
 )
 def test_the_stamp_rises_with_the_first_record_of_a_level_and_not_before(write, members, version):
     with MemoryEngine(MemoryDisk(LOG_TABLES)).write() as txn:

@@ -152,13 +152,13 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             old.until(healthy)
             new.restart(*PEERS[:3])
 
-            assert new("upgrade") == "the cluster is at level 4 now\n"
-            assert new("upgrade") == "the cluster is at level 4 already\n"
-            assert formats(new) == [5] * 9
+            assert new("upgrade") == "the cluster is at level 5 now\n"
+            assert new("upgrade") == "the cluster is at level 5 already\n"
+            assert formats(new) == [6] * 9
             an_old_peer_is_kept_out(old, new)
             new("group", "add", 3)
         status = new.until(at_rest)
-        assert {row["level"] for row in status.values()} == {4}
+        assert {row["level"] for row in status.values()} == {5}
         assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 4
         assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
         with shardkv.connect_sync(folder, deadline_s=60) as kv:
@@ -168,12 +168,12 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
-    assert new("upgrade") == "the cluster is at level 4 already\n"
+    assert new("upgrade") == "the cluster is at level 5 already\n"
 
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize(("commit", "level"), [("e46a157", 2), ("1c59ec7", 3)])
+@pytest.mark.parametrize(("commit", "level"), [("e46a157", 2), ("1c59ec7", 3), ("0df18e5", 4)])
 def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, level):
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
     old, new = Program(install_release(tmp_path / "old", commit), folder), Program(sys.executable, folder)
@@ -187,12 +187,12 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, l
             assert refused.returncode == 1 and f"version 0.{level}.0 still runs on server-1-2." in refused.stderr
             new.restart(names[3])
             assert formats(new, names) == [level + 1] * 4
-            assert new("upgrade") == "the cluster is at level 4 now\n"
+            assert new("upgrade") == "the cluster is at level 5 now\n"
             new("peer", "stop", names[3])
             refused = old.run("peer", "start", names[3], "--dir", folder)
-            assert refused.returncode and f"has format 5, but this program reads up to {level + 1}" in refused.stderr
+            assert refused.returncode and f"has format 6, but this program reads up to {level + 1}" in refused.stderr
         assert old("get", "old/count").split()[0] == str(counts["old"])
-    assert all(authors(folder / name) == {(level, level == 3), (4, True)} for name in names[1:3])
+    assert all(authors(folder / name) == {(level, level >= 3), (5, True)} for name in names[1:3])
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
 
@@ -201,10 +201,10 @@ def an_old_peer_is_kept_out(old, new):
     name = "server-2-1"
     new("peer", "stop", name)
     refused = old.run("peer", "start", name, "--dir", old.folder)
-    assert refused.returncode and "has format 5, but this program reads up to 2" in refused.stderr
+    assert refused.returncode and "has format 6, but this program reads up to 2" in refused.stderr
     old("peer", "replace", name)  # a new disk has no stamp that could tell it
     log = old.folder / "logs" / f"{name}.jsonl"
-    status = new.until(lambda _: "group 2 is at level 4, which peer 1 does not offer" in log.read_text())
+    status = new.until(lambda _: "group 2 is at level 5, which peer 1 does not offer" in log.read_text())
     assert status[name]["mode"] == "recovering"
     for command, words in (("status", "its group refuses it"), ("upgrade", f"0.1.0 still runs on {name}")):
         told = new.run(command, "--dir", new.folder)
