@@ -5,6 +5,7 @@ A wrong type raises `TypeError`, and a value over a limit raises `Refused`. The 
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 from shardkv.errors import Refused
@@ -12,6 +13,8 @@ from shardkv.protocol import MAX_TTL_MS, checked_int, checked_key, checked_value
 from shardkv.raftlog.codec import CodecError
 
 MAX_VERSION = (1 << 64) - 1
+NO_TTL = "A version is no time to live: that is `ttl`"
+"""For who writes `put(key, value, 60)`, as other stores have it."""
 
 
 def key_bytes(key: Any) -> bytes:
@@ -34,7 +37,8 @@ def version_number(version: Any) -> int | None:
     if version is None:
         return None
     if type(version) is not int:
-        raise TypeError(f"a version must be an int or None, not {version!r:.60}")
+        hint = f". {NO_TTL}" if isinstance(version, float | timedelta) else ""
+        raise TypeError(f"a version must be an int or None, not {version!r:.60}{hint}")
     try:
         return checked_int(version, 0, MAX_VERSION, "a version")
     except CodecError as error:
@@ -45,9 +49,10 @@ def ttl_ms(ttl: Any) -> int | None:
     """The time until a key expires, in ms. None means that it does not."""
     if ttl is None:
         return None
-    if type(ttl) not in (int, float) or not 0 < ttl <= MAX_TTL_MS / 1000:
-        raise TypeError(f"a ttl must be a positive number of seconds or None, not {ttl!r:.60}")
-    return max(1, round(float(ttl) * 1000))
+    seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+    if type(seconds) not in (int, float) or not 0 < seconds <= MAX_TTL_MS / 1000:
+        raise TypeError(f"a ttl must be a positive number of seconds, a positive timedelta or None, not {ttl!r:.60}")
+    return max(1, round(float(seconds) * 1000))
 
 
 def amount_number(amount: Any) -> int:

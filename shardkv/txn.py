@@ -13,6 +13,7 @@ All keys of a transaction must be in the same shard. Keys with the same part in 
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 from shardkv.arguments import amount_number, key_bytes, ttl_ms, value_bytes, version_number
@@ -57,7 +58,7 @@ def get(key: str | bytes) -> GetStep:
     return GetStep(key_bytes(key))
 
 
-def put(key: str | bytes, value: bytes, *, ttl: float | str | None = None) -> SetStep:
+def put(key: str | bytes, value: bytes, *, ttl: float | timedelta | str | None = None) -> SetStep:
     """Store a value. With `ttl`, the key expires after so many seconds."""
     return SetStep(key_bytes(key), value_bytes(value), KEEP_TTL if ttl == KEEP else ttl_ms(ttl))
 
@@ -77,7 +78,7 @@ def append(key: str | bytes, value: bytes) -> AppendStep:
     return AppendStep(key_bytes(key), value_bytes(value))
 
 
-def expire(key: str | bytes, ttl: float | None) -> ExpireStep:
+def expire(key: str | bytes, ttl: float | timedelta | None) -> ExpireStep:
     """Let a key expire after so many seconds; None means never. Its version stays the same."""
     return ExpireStep(key_bytes(key), ttl_ms(ttl))
 

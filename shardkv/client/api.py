@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial, wraps
 from pathlib import Path
 from random import Random, SystemRandom
@@ -37,7 +38,7 @@ from typing import (
 import trio
 
 from shardkv import txn
-from shardkv.arguments import key_bytes, row_limit, ttl_ms, value_bytes, version_number
+from shardkv.arguments import NO_TTL, key_bytes, row_limit, ttl_ms, value_bytes, version_number
 from shardkv.client.background import Background, Runner, loop, run_here
 from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.controller_caller import ControllerCaller
@@ -64,6 +65,7 @@ from shardkv.protocol import (
     Check,
     Code,
     Delete,
+    DeleteStep,
     GetStep,
     KeyCommand,
     Method,
@@ -167,7 +169,7 @@ class Client:
     # --- one key -----------------------------------------------------------------------------------------------------
 
     async def get(
-        self, key: str | bytes, *, default: Default = _NONE, deadline_s: float | None = _DEFAULT
+        self, key: str | bytes, default: Default = _NONE, *, deadline_s: float | None = _DEFAULT
     ) -> Versioned | Default:
         """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
         no default. Raises `Unavailable` at the deadline."""
@@ -190,12 +192,13 @@ class Client:
         value: bytes,
         version: int | None = None,
         *,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         lock: Lock | SyncLock | None = None,
         deadline_s: float | None = _DEFAULT,
     ) -> int:
         """Store a value. Returns its version. With a `version`, the key must have it; 0 means that the key must be
-        missing. With a `ttl`, the key expires after so many seconds; without, it does not expire. With a `lock`, this client
+        missing. With a `ttl`, the key expires after so many seconds, or that `timedelta`;
+        without, it does not expire. With a `lock`, this client
         must hold it, otherwise this raises `LockLost`. The lock must be in the same shard: give both names the same part in
         braces.
 
@@ -203,12 +206,47 @@ class Client:
         written, and `Maybe` if the outcome is unknown.
         """
         command = Put(key_bytes(key), value_bytes(value), version_number(version))
-        if ttl is None and lock is None:
-            return await self._run(partial(self._write, command, deadline_s))
-        raw, checks = command.key, [] if command.version is None else [Check(command.key, command.version)]
+        try:
+            if ttl is None and lock is None:
+                return await self._run(partial(self._write, command, deadline_s))
+            step = SetStep(command.key, command.value, ttl_ms(ttl))
+            return await self._guarded(step, version, lock, deadline_s)
+        except NoKey:
+            raise NoKey(f"no such key: {key!r}, but the put asks for version {version}. {NO_TTL}") from None
+        except VersionMismatch as mismatch:
+            if ttl is None and (version or 0) > mismatch.current:  # so no other writer was faster
+                mismatch.add_note(f"The put asks for version {version}. {NO_TTL}")
+            raise
+
+    async def delete(
+        self,
+        key: str | bytes,
+        version: int | None = None,
+        *,
+        missing_ok: bool = False,
+        lock: Lock | SyncLock | None = None,
+        deadline_s: float | None = _DEFAULT,
+    ) -> int:
+        """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
+        again, it gets a greater version. A missing key raises `NoKey`; with `missing_ok` the result is 0 instead. For
+        `lock` and the other errors see `put`."""
+        command = Delete(key_bytes(key), version_number(version))
+        with suppress(NoKey):
+            if lock is None:
+                return await self._run(partial(self._write, command, deadline_s))
+            if deleted := await self._guarded(DeleteStep(command.key), version, lock, deadline_s):
+                return deleted
+        if missing_ok:
+            return 0
+        raise NoKey(f"no such key: {key!r}")
+
+    async def _guarded(
+        self, step: SetStep | DeleteStep, version: int | None, lock: Lock | SyncLock | None, deadline_s: Any
+    ) -> int:
+        """Do one step if its key has the version and this client holds the lock. Otherwise raise what has failed."""
+        checks = [] if version is None else [Check(step.key, version)]
         if lock is not None:
             checks.append(lock.held)
-        step = SetStep(raw, command.value, ttl_ms(ttl))
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
         done = await self._run(partial(self._transact, checked, deadline_s))
         if done.held:
@@ -221,15 +259,7 @@ class Client:
         if not rows:
             raise Maybe("the write was sent, but its reply says both that the lock is held and that it is not")
         (key_row,) = rows
-        if key_row is None:
-            raise NoKey(f"no such key: {key!r}")
-        raise VersionMismatch(key_row.version)
-
-    async def delete(self, key: str | bytes, version: int | None = None, *, deadline_s: float | None = _DEFAULT) -> int:
-        """Delete a key. Returns the version that it had. With a `version`, the key must have it. If the key is written
-        again, it gets a greater version. Raises the same errors as `put`."""
-        command = Delete(key_bytes(key), version_number(version))
-        return await self._run(partial(self._write, command, deadline_s))
+        raise NoKey("no such key") if key_row is None else VersionMismatch(key_row.version)
 
     async def add(self, key: str | bytes, amount: int = 1, *, deadline_s: float | None = _DEFAULT) -> int:
         """Add to a number, and return the new one. It is stored as decimal text. A missing key counts as 0. Raises
@@ -242,7 +272,12 @@ class Client:
         return int((await self.txn(txn.append(key, value), deadline_s=deadline_s)).results[0])
 
     async def get_and_put(
-        self, key: str | bytes, value: bytes, *, ttl: float | None = None, deadline_s: float | None = _DEFAULT
+        self,
+        key: str | bytes,
+        value: bytes,
+        *,
+        ttl: float | timedelta | None = None,
+        deadline_s: float | None = _DEFAULT,
     ) -> Versioned | None:
         """Store a value, and return the one that it replaces; None if the key was missing."""
         done = await self.txn(txn.get(key), txn.put(key, value, ttl=ttl), deadline_s=deadline_s)
@@ -255,7 +290,9 @@ class Client:
         found: Versioned | None = done.results[0]
         return found
 
-    async def expire(self, key: str | bytes, ttl: float | None, *, deadline_s: float | None = _DEFAULT) -> bool:
+    async def expire(
+        self, key: str | bytes, ttl: float | timedelta | None, *, deadline_s: float | None = _DEFAULT
+    ) -> bool:
         """Let a key expire after so many seconds; None means never. Its version stays the same. Returns whether the key
         exists."""
         return bool((await self.txn(txn.expire(key, ttl), deadline_s=deadline_s)).results[0])
@@ -425,7 +462,7 @@ class Client:
             high = prefix_stop(low)
         return Scan(self, low, high, most, deadline_s)
 
-    def lock(self, name: str | bytes, ttl: float, *, deadline_s: float | None = None) -> Lock:
+    def lock(self, name: str | bytes, ttl: float | timedelta, *, deadline_s: float | None = None) -> Lock:
         """A lock that only one client holds at a time: `async with kv.lock("nightly", ttl=30) as lock`. It renews itself. If
         this client ends without releasing it, it is free after `ttl` seconds. Entering the block waits until the lock is
         free, by default without a deadline. At the deadline it raises `LockHeld` if somebody else has the lock, and a plain
@@ -765,7 +802,20 @@ class SyncWatch:
         return self
 
     def __next__(self) -> Change:
-        return _finished(self._watch.__anext__())
+        try:
+            return _finished(self._watch.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """See `Watch.aclose`. Any thread may call it. The end of a `with` block does."""
+        _finished(self._watch.aclose())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
 
 
 class SyncClient:

@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from math import inf
 from types import TracebackType
 from typing import Any, NamedTuple, Protocol, Self
@@ -76,7 +77,7 @@ class Lock:
     If the lock is lost, the block is cancelled and raises `LockLost`. Tasks that share this object exclude each other, too.
     """
 
-    def __init__(self, client: LockClient, name: str | bytes, ttl: float, deadline_s: float | None) -> None:
+    def __init__(self, client: LockClient, name: str | bytes, ttl: float | timedelta, deadline_s: float | None) -> None:
         self._key = key_bytes(name)
         self._ttl = (ttl_ms(ttl) or 0) / 1000
         self._caller = client

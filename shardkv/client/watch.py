@@ -27,7 +27,7 @@ from shardkv.client.group_caller import GroupCaller, another_format
 from shardkv.client.router import Router
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
-from shardkv.errors import Unavailable
+from shardkv.errors import Maybe, Unavailable
 from shardkv.protocol import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S, Code, Method, continues
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import (
@@ -115,6 +115,7 @@ class Watch:
     """The changes of one key, or of all keys with a prefix, without an end: `async for change in kv.watch(...)`.
 
     Each key arrives in its newest state; older states may be left out. After an error or a cancelled step, iterate again.
+    `aclose`, or the end of `async with kv.watch(...) as watch`, ends it.
     """
 
     def __init__(self, client: ChangeReader, prefix: bytes, exact: bool, after: str) -> None:
@@ -138,6 +139,9 @@ class Watch:
         self._arrived = trio.Event()
         self._failure: Exception | None = None
         self._filling = trio.Lock()
+        self._is_closed = False
+        self._scopes: set[trio.CancelScope] = set()
+        """Of all that runs for this watch in the client's loop."""
 
     @property
     def position(self) -> str:
@@ -149,15 +153,42 @@ class Watch:
         return self
 
     async def __anext__(self) -> Change:
-        while True:
+        while not self._is_closed:
             with self._guard:
                 if self._ready:
                     change, known = self._ready.popleft()
                     self._known = known if change.reset else self._known | known
                     return change
-            await self._caller._run(self._fill)
+            await self._caller._run(partial(self._until_closed, self._fill))
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """End the watch and its requests. A loop over it ends too, also in another task. `position` stays. It may be called
+        again, by a cancelled task, and after the client is closed."""
+        self._is_closed = True
+        with suppress(RuntimeError, Maybe):  # the client is closed, so nothing runs
+            await self._caller._run(self._end)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.aclose()
 
     # --- in the client's loop ----------------------------------------------------------------------------------------
+
+    async def _end(self) -> None:
+        for scope in self._scopes:
+            scope.cancel()
+
+    async def _until_closed(self, work: Callable[[], Awaitable[None]]) -> None:
+        if not self._is_closed:
+            with trio.CancelScope() as scope:
+                self._scopes.add(scope)
+                try:
+                    await work()
+                finally:
+                    self._scopes.remove(scope)
 
     @property
     def _is_answered(self) -> bool:
@@ -177,7 +208,7 @@ class Watch:
     async def _fill(self) -> None:
         """Wait until there is a change for the caller."""
         async with self._filling:
-            while not self._ready:
+            while not (self._ready or self._is_closed):
                 if self._failure is not None:
                     failure, self._failure = self._failure, None
                     raise failure
@@ -251,7 +282,7 @@ class Watch:
     async def _do(self, step: Callable[[_Shard], Awaitable[None]], shard: _Shard) -> None:
         try:
             try:
-                await step(shard)
+                await self._until_closed(partial(step, shard))
             except Unavailable:
                 await trio.sleep(REST_S)
         except trio.Cancelled:  # the client starts no more steps, so nothing else would wake the caller
