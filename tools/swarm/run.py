@@ -38,6 +38,7 @@ from shardkv.tools.sim.network import RELIABLE, SimHost
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate, sub_rng
 from shardkv.tools.swarm.backups import Backups, has_backups
+from shardkv.tools.swarm.catching_up import time_to_catch_up
 from shardkv.tools.swarm.changes import Changer
 from shardkv.tools.swarm.clients import Liar, SwarmClient, crowd, key_name, value_of
 from shardkv.tools.swarm.downtime import Downtime, drawn
@@ -62,7 +63,7 @@ COMMITS = 200
 """... plus the time of so many commits. Shards move in small pages, and on slow disks each page takes 0.4 s."""
 DRILL_SHARE = 0.7
 VIRTUAL_MAX_S = 600.0
-"""All phases together may take this long."""
+"""All phases together may take this long. No limit counts the time in `shardkv.tools.swarm.catching_up`."""
 CPU_MAX_S = 300.0
 """If a seed needs more processor time than this, its virtual time has stopped, and it would never end."""
 
@@ -100,7 +101,7 @@ def play(seed: int, *, invariants: bool = True, story: Callable[[Run], None] | N
         simulate(
             lambda world: Run(world, outcome, invariants, story).run(),
             seed=seed,
-            limit_s=VIRTUAL_MAX_S + 1,  # the run's own limit comes first, and says what was missing
+            limit_s=10 * VIRTUAL_MAX_S,  # the run's own limit comes first, and says what was missing
             tcp=draw(seed).tcp,
         )
     except BaseException as group:  # tidy: any exception is the result of the seed
@@ -186,6 +187,7 @@ class Run:
         self.backups: Backups | None = None
         self.verdict = Verdict()
         self._awaited = "the cluster is set up"
+        self._whole_limit = trio.CancelScope()
         if story is not None:
             story(self)
 
@@ -226,7 +228,7 @@ class Run:
         self.world._disk_conditions = self.shape.disk
         self.world._turns_at_once = self.shape.turns_at_once
         try:
-            with _at_most(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S):
+            with _at_most(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S) as self._whole_limit:
                 await self._begin()
                 await self._safety()
                 await self._liveness()
@@ -412,7 +414,7 @@ class Run:
     async def _in_time(self, what: str, wait: Callable[[], Awaitable[None]]) -> None:
         limit_s = CONVERGE_S + (COMMITS + 2 * self._uncommitted()) * self.shape.disk.commit_s[1]
         self._awaited = what
-        with trio.move_on_after(limit_s) as scope:
+        with trio.move_on_after(limit_s) as scope, time_to_catch_up(self.nemesis, [scope, self._whole_limit]):
             await wait()
         if scope.cancelled_caught:
             raise self._missing(f"{limit_s:.0f} s after the last fault")
