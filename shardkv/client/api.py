@@ -56,7 +56,7 @@ from shardkv.client.router import (
     routing_of,
 )
 from shardkv.client.scan import Scan
-from shardkv.client.session import ClientSession, Write, encoded, get_result, read_result
+from shardkv.client.session import ClientSession, Write, encoded, get_result, read_result, result_of
 from shardkv.client.watch import Lookouts, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
@@ -143,6 +143,8 @@ class Client:
         self._run: Runner = run_here
         self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
+        self._direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
+        """Commits a write in the caller's thread, which waits for the disk (`open_sync`). None: send it to the server."""
         self.deadline_s = deadline_s
         self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
         self._session = ClientSession(router.rng) if sessions else None
@@ -156,6 +158,7 @@ class Client:
         client = copy(self)
         client._is_urgent = True
         client._run = run_here
+        client._direct = None
         return client
 
     @property
@@ -208,7 +211,7 @@ class Client:
         command = Put(key_bytes(key), value_bytes(value), version_number(version))
         try:
             if ttl is None and lock is None:
-                return await self._run(partial(self._write, command, deadline_s))
+                return await self._run_write(command, deadline_s)
             step = SetStep(command.key, command.value, ttl_ms(ttl))
             return await self._guarded(step, version, lock, deadline_s)
         except NoKey:
@@ -233,7 +236,7 @@ class Client:
         command = Delete(key_bytes(key), version_number(version))
         with suppress(NoKey):
             if lock is None:
-                return await self._run(partial(self._write, command, deadline_s))
+                return await self._run_write(command, deadline_s)
             if deleted := await self._guarded(DeleteStep(command.key), version, lock, deadline_s):
                 return deleted
         if missing_ok:
@@ -248,7 +251,7 @@ class Client:
         if lock is not None:
             checks.append(lock.held)
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
-        done = await self._run(partial(self._transact, checked, deadline_s))
+        done = await self._run_transact(checked, deadline_s)
         if done.held:
             return as_number(done.results[0])
         rows = [as_read(result) for result in done.results]
@@ -320,8 +323,20 @@ class Client:
         command = Transact(tuple(when), steps, tuple(otherwise))
         if not (command.checks or command.steps or command.otherwise):
             return txn.TxnResult(True, [])
-        done = await self._run(partial(self._transact, command, deadline_s))
+        done = await self._run_transact(command, deadline_s)
         return txn.TxnResult(done.held, [_step_result(result) for result in done.results])
+
+    async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
+        """`_write`, from the caller's thread."""
+        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
+            return result_of(reply, number_of)
+        return await self._run(partial(self._write, command, deadline_s))
+
+    async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
+        """`_transact`, from the caller's thread."""
+        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
+            return result_of(reply, partial(outcome_of, command))
+        return await self._run(partial(self._transact, command, deadline_s))
 
     async def _read(
         self,
