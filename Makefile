@@ -14,7 +14,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # How many tests at a time. Those with real processes keep to one of the workers, and mostly wait.
 WORKERS ?= 3
 
-# More options for pytest: make test ARGS="-k leader -x"
+# More options for pytest, or for `make compare`: make test ARGS="-k leader -x"
 ARGS ?=
 
 # Which tests `make test` runs. `make scenarios` plays the labs' tests, in more variants than pytest.
@@ -36,7 +36,7 @@ SCENARIOS ?=
 COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo fast pure test test-slow test-system test-release docs check lint types smoke simulate scenarios mutants chaos format clean
+.PHONY: help setup demo fast pure test test-slow test-system test-release docs check lint types smoke simulate scenarios mutants chaos compare format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -110,6 +110,11 @@ mutants: setup ## Plant every known bug in turn, and renew the table of which se
 
 chaos: setup ## Inject faults into a real cluster for five minutes, then check its answers
 	$(SHARDKV) chaos --minutes 5 --report chaos-report-$$(date +%Y%m%d-%H%M%S)
+
+compare: setup ## Measure the Python clients beside etcd, SQLite and LMDB (three minutes); needs etcd
+	@$(PY) -c "import aetcd" 2>/dev/null || \
+		"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore "aetcd>=1.0"
+	$(PY) -m tests.measure.compare $(ARGS)
 
 format: setup ## Rewrite the code in the house format, and docs/commands.md from the commands' help
 	$(PY) -m ruff format .

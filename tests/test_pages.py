@@ -64,6 +64,7 @@ NOT_RUN = {
         "shardkv chaos --sum heavy",
     ),
     "minutes or hours; the page's first command is a short `bench kv`, tests/tools/bench runs the others' parts": (
+        "make compare",
         "shardkv bench kv --against etcd",
         "shardkv bench controllers",
         "shardkv bench recovery",

@@ -39,7 +39,12 @@ TOP_LEVEL = {*HOUSES, "tests", "docs", ".ci"} | {
 LMDB_MODULE = "store/lmdb_engine.py"
 LMDB_MODULES = {LMDB_MODULE, "store/data_file.py"}
 # The simulated network closes the LMDB of a program under test, if it is installed. One test is such a program.
-LMDB_TESTS = ("tests/store/", "tests/tools/simnet/test_crashes.py", "tests/tools/simnet/test_restarts.py")
+LMDB_TESTS = (
+    "tests/measure/compare_turns.py",
+    "tests/store/",
+    "tests/tools/simnet/test_crashes.py",
+    "tests/tools/simnet/test_restarts.py",
+)
 
 # The pure modules of raftlog, each with what it may import beyond them and the standard library.
 # A new module that one of them imports belongs here too.

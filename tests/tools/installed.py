@@ -127,6 +127,20 @@ def make_environment(folder: Path) -> Path:
     return site
 
 
+def has_commit(commit):
+    return not subprocess.run(["git", "-C", CHECKOUT, "cat-file", "-e", commit], capture_output=True).returncode
+
+
+def install_release(folder, release):
+    """Install an earlier release from git into a new environment. Returns its Python."""
+    if not has_commit(release):
+        pytest.skip(f"this checkout does not have the commit {release}")
+    make_environment(folder)
+    source = f"git+file://{CHECKOUT}@{release}"
+    subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", "--no-deps", source], check=True)
+    return folder / "bin/python"
+
+
 def copy_without_links(source: Path) -> None:
     """What a build needs of the checkout, as a zip or a clone without symbolic links has it: a file in place of each link."""
     for house in HOUSES:

@@ -15,7 +15,7 @@ from shardkv.raftlog.storage import read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.tools.inspect.directory import open_log
 from shardkv.version import VERSION
-from tests.tools.installed import CHECKOUT, make_environment, pip
+from tests.tools.installed import install_release
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 
@@ -82,15 +82,6 @@ class Program:
                 counts[name] = int(writer.communicate("end\n", timeout=90)[0])
             finally:
                 writer.kill()
-
-
-def install_release(folder, release):
-    if subprocess.run(["git", "-C", CHECKOUT, "cat-file", "-e", release], capture_output=True).returncode:
-        pytest.skip(f"this checkout does not have the commit {release}")
-    make_environment(folder)
-    source = f"git+file://{CHECKOUT}@{release}"
-    subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", "--no-deps", source], check=True)
-    return folder / "bin/python"
 
 
 def healthy(status):

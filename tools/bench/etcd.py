@@ -18,10 +18,9 @@ import shutil
 import signal
 import subprocess
 from base64 import b64encode
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from random import Random
@@ -175,10 +174,14 @@ def has_go_client() -> bool:
     return shutil.which("go") is not None and (GO_PATH / "src/go.etcd.io/etcd/clientv3").is_dir()
 
 
-def need_programs() -> None:
-    """Raises `BenchError` that names what is not installed."""
+def _need_etcd() -> None:
     if shutil.which("etcd") is None:
         raise BenchError("etcd is not installed: Debian's package etcd-server has it")
+
+
+def need_programs() -> None:
+    """Raises `BenchError` that names what is not installed."""
+    _need_etcd()
     if not has_go_client() and shutil.which("wrk") is None:
         raise BenchError(f"there is no load generator for etcd: install Debian's {GO_PACKAGES}, or wrk")
 
@@ -374,10 +377,20 @@ def last_words(folder: Path) -> str:
 
 @asynccontextmanager
 async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
-    """Three fresh members; ended, whatever happens. Raises `BenchError`, also for programs that are not there."""
+    """Three fresh members with a leader, and a load generator. Raises `BenchError`, also for programs that are not there."""
     need_programs()
     folder.mkdir(parents=True)
     load = await trio.to_thread.run_sync(build_load, folder)
+    with etcd_members(folder, load) as system:
+        await system.leader()
+        yield system
+
+
+@contextmanager
+def etcd_members(folder: Path, load: Path | None = None) -> Iterator[EtcdSystem]:
+    """Three fresh members; ended, whatever happens. Raises `BenchError` if etcd is not there."""
+    _need_etcd()
+    folder.mkdir(exist_ok=True)
     ports = free_ports(2 * MEMBERS)
     peers = {f"etcd-{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports[MEMBERS:])}
     members: list[Member] = []
@@ -385,15 +398,12 @@ async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
         for (name, peer), port in zip(peers.items(), ports[:MEMBERS], strict=True):
             process = _start(folder, name, peer, port, ",".join(f"{n}={url}" for n, url in peers.items()))
             members.append(Member(name, port, process))
-        system = EtcdSystem(folder, members, load)
-        await system.leader()
-        yield system
+        yield EtcdSystem(folder, members, load)
     finally:
         for member in members:
             member.process.kill()
         for member in members:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(partial(member.process.wait, timeout=10))
+            member.process.wait(timeout=10)
 
 
 def _start(folder: Path, name: str, peer: str, port: int, everybody: str) -> subprocess.Popen[bytes]:

@@ -1,0 +1,150 @@
+"""One turn of `tests.measure.compare`, in a process of its own: `python compare_turns.py KIND WHERE CALLERS SECONDS`.
+
+Prints the puts and the gets per second as JSON. It uses only what a program would, so an earlier release can run it too.
+"""
+
+import asyncio
+import json
+import os
+import random
+import sqlite3
+import sys
+from contextlib import closing
+from time import perf_counter
+
+import lmdb
+import trio
+
+import shardkv
+
+VALUE = os.urandom(128)
+KEYS = [b"key%05d" % number for number in range(10_000)]
+
+
+def rate(call, seconds):
+    done, began = 0, perf_counter()
+    while perf_counter() < began + seconds:
+        call(random.choice(KEYS))
+        done += 1
+    return done / (perf_counter() - began)
+
+
+async def rate_of_tasks(call, callers, seconds, together):
+    done, began = 0, perf_counter()
+
+    async def caller():
+        nonlocal done
+        while perf_counter() < began + seconds:
+            await call(random.choice(KEYS))
+            done += 1
+
+    await together(caller, callers)
+    return done / (perf_counter() - began)
+
+
+async def gathered(caller, count):
+    await asyncio.gather(*(caller() for _ in range(count)))
+
+
+async def in_nursery(caller, count):
+    async with trio.open_nursery() as nursery:
+        for _ in range(count):
+            nursery.start_soon(caller)
+
+
+async def tasks_of(client, callers, seconds, together):
+    """`client` is ours or etcd's. The first calls connect it, and are not counted."""
+    async with client as kv:
+        calls = (lambda key: kv.put(key, VALUE), kv.get)
+        for call in calls:
+            await rate_of_tasks(call, callers, seconds / 20, together)
+        return [await rate_of_tasks(call, callers, seconds, together) for call in calls]
+
+
+def on_asyncio(where, callers, seconds):
+    return asyncio.run(tasks_of(shardkv.connect(where), callers, seconds, gathered))
+
+
+def on_trio(where, callers, seconds):
+    return trio.run(tasks_of, shardkv.connect(where), callers, seconds, in_nursery)
+
+
+def etcd(port, callers, seconds):
+    """With no callers, it stores all keys."""
+    import aetcd
+
+    async def turn():
+        client = aetcd.Client("127.0.0.1", int(port), options={"grpc.enable_http_proxy": 0})
+        if callers:
+            return await tasks_of(client, callers, seconds, gathered)
+        async with client:
+            for first in range(0, len(KEYS), 200):
+                await asyncio.gather(*(client.put(key, VALUE) for key in KEYS[first : first + 200]))
+        return []
+
+    return asyncio.run(turn())
+
+
+def one_by_one(put, get, seconds):
+    for call in (put, get):
+        rate(call, seconds / 20)
+    return [rate(call, seconds) for call in (put, get)]
+
+
+def in_thread(where, callers, seconds):
+    with shardkv.connect_sync(where) as kv:
+        return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds)
+
+
+def many(where, callers, seconds):
+    """Keys per second. The first put stores all keys, and is not counted."""
+
+    def put(_):
+        assert all(type(version) is int for version in kv.put_many(dict.fromkeys(KEYS, VALUE)).values())
+
+    def get(_):
+        assert all(found.value == VALUE for found in kv.get_many(KEYS).values())
+
+    with shardkv.connect_sync(where) as kv:
+        put(None)
+        return [len(KEYS) * rate(call, seconds) for call in (put, get)]
+
+
+def folder(where, callers, seconds):
+    with shardkv.open_sync(where) as kv:
+        kv.put_many(dict.fromkeys(KEYS, VALUE))
+        return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds)
+
+
+def sqlite(where, callers, seconds):
+    put, get = "replace into kv values(?, ?)", "select v from kv where k=?"
+    with closing(sqlite3.connect(where, isolation_level=None)) as db:
+        db.executescript("pragma journal_mode=wal; pragma synchronous=full")
+        db.execute("create table if not exists kv(k primary key, v) without rowid")
+        db.execute("begin")
+        db.executemany(put, ((key, VALUE) for key in KEYS))
+        db.execute("commit")
+        return one_by_one(
+            lambda key: db.execute(put, (key, VALUE)), lambda key: db.execute(get, (key,)).fetchone(), seconds
+        )
+
+
+def bare_lmdb(where, callers, seconds):
+    def put(*keys):
+        with env.begin(write=True) as txn:
+            for key in keys:
+                txn.put(key, VALUE)
+
+    def get(key):
+        with env.begin() as txn:
+            return txn.get(key)
+
+    with lmdb.open(where, map_size=1 << 30) as env:
+        put(*KEYS)
+        return one_by_one(put, get, seconds)
+
+
+KINDS = {turn.__name__: turn for turn in (on_asyncio, on_trio, in_thread, etcd, many, folder, sqlite, bare_lmdb)}
+
+if __name__ == "__main__":
+    print(json.dumps(KINDS[sys.argv[1]](sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))))
