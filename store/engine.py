@@ -192,8 +192,8 @@ class Writer(Protocol):
         ...
 
     def commit_inline(self) -> bool:
-        """Run the job that `submit_inline` has kept back. True if there was one: it is durable now, and its `on_done`
-        was called."""
+        """Run the job that `submit_inline` has kept back. True if it is durable now, and its `on_done` was called.
+        False if there was none, or if it goes on in the background."""
         ...
 
     def fence(self) -> None:

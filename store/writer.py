@@ -8,8 +8,9 @@ is never repeated.
 
 **Short jobs on a fast disk.** Two switches between threads can cost more than a fast commit. So a short job, for
 which the caller only waits, runs on the event loop's thread while the disk is fast (`submit_inline`). After one slow
-commit, only the thread commits for a while (`SLOW_COMMIT_S`, `THREAD_ONLY_S`). If the disk hangs during such a
-commit, the event loop stands still. So the writer thread watches it and reports this.
+commit, only the thread commits for a while (`SLOW_COMMIT_S`, `THREAD_ONLY_S`). The event loop then waits a moment for
+it (`WAIT_S`): if both ran, they would pass the interpreter back and forth at every call of LMDB. If the disk hangs
+during a commit on the event loop's thread, the loop stands still. So the writer thread watches it and reports this.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from time import perf_counter
 from typing import Any, NamedTuple, TypeVar
 
@@ -53,7 +55,7 @@ T = TypeVar("T")
 
 CLOSE_S = 5.0
 """How long `close` waits for the present job."""
-FAST_S = 0.002
+FAST_S = 0.003
 """The disk is fast if the last commits took less than this on average."""
 MEMORY = 16
 """About so many commits make up this average."""
@@ -63,6 +65,8 @@ THREAD_ONLY_S = 60.0
 """After a slow commit, only the writer thread commits for this long. Each further slow commit doubles the time, up to
 `THREAD_ONLY_MAX_S`."""
 THREAD_ONLY_MAX_S = 3600.0
+WAIT_S = 0.01
+"""Meanwhile, the event loop waits at most this long for a short job on a fast disk."""
 LOOK_S = 0.5
 """How often the writer thread looks at the commit on the event loop's thread."""
 
@@ -111,6 +115,9 @@ class ThreadWriter:
         """The job that `commit_inline` will run."""
         self._inline_number: int | None = None
         """The number of the job that is running on the event loop's thread."""
+        self._awaited = False
+        """The event loop waits for `_ended`, and then reports what is done."""
+        self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.commit_s = 0.0
         """How long the last short commits took on average, in seconds."""
         self._thread_only_s = THREAD_ONLY_S
@@ -155,8 +162,7 @@ class ThreadWriter:
         self, job: Callable[[WriteTxn], T], on_done: Callable[[T], Any], step: DurableStep | None = None
     ) -> None:
         """See `Writer.submit_inline`."""
-        slow = self.commit_s > FAST_S or perf_counter() < self._thread_only_until
-        if self._stall_s is None or slow or self._submitted:
+        if self._stall_s is None or self.commit_s > FAST_S or self._submitted:
             self._queue(_Job(job, on_done, step or UNNAMED, short=True))
         elif not (self._fenced or self._closing):
             self._submitted.append(trio.current_time())
@@ -168,6 +174,8 @@ class ThreadWriter:
         if job is None or self._fenced or self._closing:
             return False
         self.before_commit()
+        if perf_counter() < self._thread_only_until:
+            return self._wait_for_thread(job)
         self._inline_number = self._reported
         try:
             result = self._do(job)
@@ -177,6 +185,18 @@ class ThreadWriter:
         finally:
             self._inline_number = None
         self._done.append((job.on_done, result))
+        self._report()
+        return True
+
+    def _wait_for_thread(self, job: _Job) -> bool:
+        """Let the thread run the job. False if it is not done in time: then it is reported later, like any other."""
+        self._awaited = True
+        self._jobs.put(job)
+        with suppress(queue.Empty):
+            self._ended.get(timeout=WAIT_S)
+        self._awaited = False  # before the look at `_done`: the thread changes and reads the two in the other order
+        if not self._done:
+            return False
         self._report()
         return True
 
@@ -209,7 +229,9 @@ class ThreadWriter:
                 self._call_soon(self._fail, error)
                 return
             self._done.append((job.on_done, result))
-            if not self._call_soon(self._report):
+            if self._awaited:
+                self._ended.put(None)
+            elif not self._call_soon(self._report):
                 return
 
     def _next(self) -> _Job | None:
@@ -242,7 +264,8 @@ class ThreadWriter:
             on_done, result = self._done.popleft()
             self._submitted.popleft()
             self._reported += 1
-            self._drainers.unpark_all()
+            if self._drainers:
+                self._drainers.unpark_all()
             on_done(result)
 
     def _fail(self, error: BaseException) -> None:

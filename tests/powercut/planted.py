@@ -68,9 +68,8 @@ STORE = (
             ),
             Edit(
                 "shardkv.store.writer",
-                "            self._done.append((job.on_done, result))\n            if not self._call_soon(self._report):\n"
-                "                return\n",
-                "",
+                "            self._done.append((job.on_done, result))\n            if self._awaited:\n",
+                "            if self._awaited:\n",
             ),
         ),
     ),

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import pytest
 import trio
+import trio.testing
 
 from shardkv.store.engine import EngineFenced, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
@@ -190,19 +191,79 @@ async def test_what_fails_on_the_loops_thread_fences_and_is_not_reported() -> No
     writer.close()
 
 
-async def test_after_a_hiccup_the_thread_has_the_commits_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+async def commits_here(writer: ThreadWriter) -> bool:
+    """Whether a short job runs on the loop's thread."""
+    threads: list[int] = []
+    writer.submit_inline(lambda txn: threading.get_ident(), threads.append)
+    writer.commit_inline()
+    await writer.drain()
+    (thread,) = threads
+    return thread == threading.get_ident()
+
+
+async def after_a_hiccup(monkeypatch: pytest.MonkeyPatch) -> tuple[ThreadWriter, MemoryEngine, list[BaseException]]:
+    monkeypatch.setattr("shardkv.store.writer.FAST_S", 60.0)
     monkeypatch.setattr("shardkv.store.writer.SLOW_COMMIT_S", 0.0)
-    writer, _, _ = await here()
-    writer.submit_inline(put(0), lambda _: None)
-    assert writer.commit_inline()
+    writer, engine, fatal = await here()
+    assert await commits_here(writer)
     monkeypatch.setattr("shardkv.store.writer.SLOW_COMMIT_S", 60.0)
-    for number in range(100):
-        writer.submit_inline(put(number), lambda _: None)
-        assert not writer.commit_inline(), number
+    return writer, engine, fatal
+
+
+async def test_after_a_hiccup_the_loop_waits_for_a_fast_commit_of_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shardkv.store.writer.WAIT_S", 30.0)
+    writer, engine, _ = await after_a_hiccup(monkeypatch)
+    reported: list[int] = []
+    for number in range(3):
+        writer.submit_inline(put(number), reported.append)
+        assert writer.commit_inline() and reported[-1] == number and keys(engine)[-1] == b"%d" % number
+    await trio.testing.wait_all_tasks_blocked()
+    assert reported == [0, 1, 2] and writer.busy_since is None
+    writer.close()
+
+
+async def test_after_a_hiccup_a_commit_that_hangs_does_not_stop_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    writer, _, fatal = await after_a_hiccup(monkeypatch)
+    go_on = threading.Event()
+    reported: list[int] = []
+    writer.submit_inline(lambda txn: go_on.wait(30), reported.append)
+    assert not writer.commit_inline() and writer.busy_since is not None
+    writer.submit_inline(put(2), reported.append)
+    assert not writer.commit_inline() and not reported
+    go_on.set()
+    await writer.drain()
+    assert reported == [True, 2] and not fatal
+    writer.close()
+
+
+async def test_no_result_is_lost_if_the_wait_ends_together_with_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    writer, _, _ = await after_a_hiccup(monkeypatch)
+    reported: list[int] = []
+    for number in range(200):
+        monkeypatch.setattr("shardkv.store.writer.WAIT_S", number * 1e-6)
+        writer.submit_inline(put(number), reported.append)
+        writer.commit_inline()
         await writer.drain()
+    assert reported == list(range(200))
+    writer.close()
+
+
+async def test_a_commit_that_fails_while_the_loop_waits_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
+    writer, _, fatal = await after_a_hiccup(monkeypatch)
+    reported: list[float] = []
+    writer.submit_inline(lambda txn: 1 / 0, reported.append)
+    assert not writer.commit_inline()
+    await writer.drain()
+    assert not reported and [type(error) for error in fatal] == [ZeroDivisionError]
+    writer.close()
+
+
+async def test_after_a_hiccup_the_thread_has_the_commits_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    writer, _, _ = await after_a_hiccup(monkeypatch)
+    for number in range(100):
+        assert not await commits_here(writer), number
     monkeypatch.setattr("shardkv.store.writer.perf_counter", lambda: time.perf_counter() + 61)
-    writer.submit_inline(put(0), lambda _: None)
-    assert writer.commit_inline()
+    assert await commits_here(writer)
     writer.close()
 
 
