@@ -65,6 +65,22 @@ def tune(stream: trio.SocketStream, silence_s: float) -> None:
             stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
+async def receive(stream: Stream) -> bytes:
+    """As `stream.receive_some`, for a server. Trio tries to read before it waits. But after a message, the next one has
+    seldom come yet, and the vain attempt costs more than the read."""
+    if isinstance(stream, TlsStream):
+        return await stream.receive_some(RECEIVE_BYTES)
+    handle = stream.socket.fileno()
+    while True:
+        await trio.lowlevel.wait_readable(handle)
+        try:
+            return os.read(handle, RECEIVE_BYTES)
+        except BlockingIOError:
+            pass
+        except OSError as error:
+            raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
+
+
 async def dial(address: Address, hello: Hello, token: Token | None = None) -> tuple[Stream, Welcome]:
     """Connect and do the handshake. Returns the connection and the server's answer. With a token, both sides have
     proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`."""
@@ -196,7 +212,8 @@ class Outbox:
 
     def _drop(self) -> None:
         """What was taken out of the queue has been written."""
-        self.size_bytes = sum(map(len, self._items)) + ITEM_OVERHEAD_BYTES * len(self._items)
+        items = self._items
+        self.size_bytes = sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items) if items else 0
         self._wrote()
 
     async def write_to(self, stream: Stream, wrote: Callable[[], None] = lambda: None) -> None:

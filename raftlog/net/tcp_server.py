@@ -49,7 +49,7 @@ from shardkv.raftlog.net.frames import (
     in_parts,
 )
 from shardkv.raftlog.net.newcomers import STRANGER, Newcomer, Newcomers
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Outbox, Troubles, tune
+from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Outbox, Troubles, receive, tune
 from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
@@ -485,6 +485,8 @@ class TcpServer:
         """Called when a peer of the group has connected, with the address that it names, or ""."""
         self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
         """Whether this peer belongs to another group of the same name."""
+        self.members: Callable[[], object] = object
+        """While this returns equal values, the answers of `incarnation_of`, `is_stranger` and `level` stay the same."""
         self.clients = 0
         self.connections = 0
         self.counts = PortCounts()
@@ -614,6 +616,8 @@ class TcpServer:
 
     def flush(self) -> None:
         """Send all replies that are ready, without blocking."""
+        if not self._answered:
+            return
         self.counts.flush()
         answered, self._answered = self._answered, {}
         for client in answered:
@@ -780,16 +784,19 @@ class TcpServer:
 
     async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
         assert self._envelopes is not None
-        while data := await stream.receive_some(RECEIVE_BYTES):
+        checked: object = None
+        while data := await receive(stream):
             try:
-                messages = [m for body in deframer.feed(bytes(data)) for m in decode_messages(body)]
+                batch = [Envelope(hello.sender, self._me, m) for b in deframer.feed(data) for m in decode_messages(b)]
             except CodecError as error:
                 raise FrameError(f"peer {hello.sender}: {error}") from error
-            if not messages:
+            if not batch:
                 continue
-            if reason := self._reason_against_member(hello):  # the membership may have changed since the handshake
-                raise FrameError(reason)
-            self._give(self._envelopes, [Envelope(hello.sender, self._me, message) for message in messages])
+            if (members := self.members()) != checked:  # the membership may have changed since the handshake
+                checked = members
+                if reason := self._reason_against_member(hello):
+                    raise FrameError(reason)
+            self._give(self._envelopes, batch)
 
     async def _from_client(
         self,
@@ -834,7 +841,7 @@ class TcpServer:
         share = client.share
         await trio.sleep_until(share.new_clients_from)
         with suppress(trio.BrokenResourceError):
-            while not client.closed and (data := await stream.receive_some(RECEIVE_BYTES)):
+            while not client.closed and (data := await receive(stream)):
                 while share.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
                     client.queued = True
                     await trio.sleep(PAUSE_S)
@@ -842,7 +849,7 @@ class TcpServer:
                 held = self._arriving.get(client, 0) if len(data) >= deframer.missing else 0
                 share.held_bytes += held
                 try:
-                    await self._take_requests(bytes(data), deframer, client, sink)
+                    await self._take_requests(data, deframer, client, sink)
                 finally:
                     share.held_bytes -= held
                 await client.wait_room()

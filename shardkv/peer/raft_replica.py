@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from random import SystemRandom
+from random import Random, SystemRandom
 from typing import Any
 
 import trio
@@ -145,7 +145,7 @@ class RaftReplica(Replica):
         with disk.log.read() as txn:
             disk_ids = read_disk_ids(txn, disk.initial.hard.mode)
         self._report_recovered(disk.initial, config_of)
-        rng = SystemRandom()
+        rng = Random(SystemRandom().getrandbits(128))  # a follower draws a timeout for each message
         self._transport = TcpTransport(
             settings.cluster,
             settings.gid,
@@ -242,7 +242,9 @@ class RaftReplica(Replica):
     def use_port(self, port: TcpServer) -> None:
         """See `Replica`."""
         self._offered, port.on_peer = port.offered, self._members.on_hello
-        port.is_stranger = partial(is_stranger, self.node.core.state, self.settings.membership)
+        state = self.node.core.state
+        port.is_stranger = partial(is_stranger, state, self.settings.membership)
+        port.members = lambda: (state.log.membership, state.committed_membership)
         self._log.before_commit = port.flush
 
     def transfer(self, to: int) -> bool:

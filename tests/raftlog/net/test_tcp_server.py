@@ -152,6 +152,42 @@ async def test_a_peer_that_lost_its_place_in_the_membership_is_cut_off() -> None
         assert not inbox.envelopes
 
 
+async def test_a_peer_is_checked_again_only_when_the_members_have_changed() -> None:
+    members, asked, inbox = {1: INCARNATION}, [], Inbox()
+    server = TcpServer(
+        CLUSTER, GID, PEER.to, Requests(), inbox, lambda peer: (asked.append(peer), members.get(peer))[1]
+    )
+    server.members = lambda: dict(members)
+    beat = b"".join(encode_batch([encode_message_bytes(Heartbeat(2, 1, 1))]))
+    with trio.fail_after(LIMIT_S):
+        async with trio.open_nursery() as nursery:
+            stream, _ = await tcp_link.dial(await nursery.start(server.serve, ("127.0.0.1", 0)), PEER)
+            async with stream:
+                for count in range(1, 6):
+                    await stream.send_all(beat)
+                    while len(inbox.envelopes) < count:
+                        await trio.lowlevel.checkpoint()
+                assert len(asked) == 2, "at the handshake, and for the first message"
+                members.clear()
+                await stream.send_all(beat)
+                await ended(stream)
+            assert len(inbox.envelopes) == 5
+            nursery.cancel_scope.cancel()
+
+
+async def test_a_server_reads_once_for_each_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with port() as (world, _, inbox):
+        peer, _ = await call(world, PEER)
+        reads, read = [], os.read
+        monkeypatch.setattr(os, "read", lambda *args: (reads.append(args), read(*args))[1])
+        for count in range(1, 6):
+            await peer.send_all(b"".join(encode_batch([encode_message_bytes(Heartbeat(2, 1, 1))])))
+            while len(inbox.envelopes) < count:
+                await trio.lowlevel.checkpoint()
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(reads) == 5
+
+
 # --- what ends a connection ------------------------------------------------------------------------------------------
 
 
