@@ -153,7 +153,7 @@ class RaftCore:
         state = self.state
         if not isinstance(state.role, Leader):
             return
-        if now - leadership.quorum_contact(state, state.role, now) > state.config.election_max_s:
+        if not leadership.has_quorum(state, state.role, now):
             state.mark("check-quorum")
             state.follow(None, now)
 
@@ -518,7 +518,8 @@ class RaftCore:
         done."""
         state = self.state
         if isinstance(state.role, Leader):
-            leadership.begin_round(state, state.role, state.now)
+            if state.role.queued:
+                leadership.begin_round(state, state.role, state.now)
             leadership.replicate(state, state.role, state.now)
         if state.mode is Mode.RECOVERING:
             self._maybe_recovered()

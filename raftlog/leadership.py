@@ -140,8 +140,7 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
     encoded once."""
     last = state.log.last.index
     shared: dict[int, AppendEntries] = {}
-    behind = [(peer, progress) for peer, progress in leader.progress.items() if progress.next <= last]
-    for peer, progress in sorted(behind):
+    for peer, progress in sorted(leader.progress.items()):
         while progress.next <= last and _may_send(state, progress):
             if progress.next <= state.log.base.index:
                 _send_older(state, peer, progress)
@@ -153,8 +152,8 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
                 message = AppendEntries(state.term, prev, entries, state.commit, leader.context)
                 shared[progress.next] = message
             state.send(peer, message)
-            size = sum(e.size_bytes for e in message.entries)
-            progress.sent(SentAppend(message.entries[-1].id.index, size, now, leader.context))
+            end = message.entries[-1].id.index
+            progress.sent(SentAppend(end, state.log.bytes_between(message.prev.index, end), now, leader.context))
             leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
     if leader.transfer_to is not None:
         _maybe_transfer(state, leader)
@@ -315,10 +314,14 @@ def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -
 def maybe_commit(state: CoreState, leader: Leader) -> None:
     """Commit the entries that a majority has on disk, if the last of them is of this term (section 5.4.2, figure 8).
     The leader counts its own durable entries only."""
+    if state.commit == state.log.last.index:
+        return
     counted = [(peer, float(p.match)) for peer, p in leader.progress.items() if p.counts]
     index = int(max(0, quorum_value(state.membership, [*counted, (state.me, float(state.durability.stable))])))
     if index > state.commit and state.log.term_at(index) == state.term:
         state.raise_commit(index)
+        if index == state.log.last.index:
+            leader.ask_due = float("inf")  # the next append has its own time
 
 
 # --- heartbeats ------------------------------------------------------------------------------------------------------
@@ -399,7 +402,7 @@ def new_context(leader: Leader, now: float) -> int:
     """The number of a new heartbeat round, which is sent now."""
     leader.context += 1
     leader.context_sent[leader.context] = now
-    oldest = min((p.context for p in leader.progress.values()), default=leader.context)
+    oldest = min([p.context for p in leader.progress.values()], default=leader.context)
     forget = max(oldest, leader.context - 65)
     while leader.context_sent and (first := next(iter(leader.context_sent))) <= forget:
         del leader.context_sent[first]
@@ -425,11 +428,15 @@ def hedge(state: CoreState, leader: Leader, now: float) -> None:
         broadcast(state, leader, now)
 
 
-def quorum_contact(state: CoreState, leader: Leader, now: float) -> float:
-    """The latest time at which this peer had heard a majority, itself included. The silence of an idle group does not
-    count."""
-    heard = [(peer, p.heard) for peer, p in leader.progress.items() if p.counts]
-    return max(quorum_value(state.membership, [*heard, (state.me, now)]), leader.idle_until)
+def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
+    """Whether this peer has heard a majority within `election_max_s`, itself included. The silence of an idle group does
+    not count."""
+    members, longest_s = state.log.membership, state.config.election_max_s
+    heard = int(state.me in members.voting)
+    for peer, progress in leader.progress.items():
+        if progress.counts and now - progress.heard <= longest_s and peer in members.voting:
+            heard += 1
+    return heard >= members.quorum or now - leader.idle_until <= longest_s
 
 
 def lease_until(state: CoreState, leader: Leader) -> float:
@@ -480,15 +487,15 @@ def _enough_voters(state: CoreState, leader: Leader, now: float) -> list[tuple[P
     since = now - 2 * state.config.heartbeat_s
     membership = state.membership
     wanted = membership.quorum - membership.is_voter(state.me)
-    heard = [(-p.heard, -p.match, peer) for peer, p in leader.progress.items() if p.may_lead(since)]
-    heard = sorted(item for item in heard if membership.is_voter(item[2]))
-    if len(heard) < wanted:
-        return None
-    return [(peer, leader.progress[peer]) for peer in sorted(peer for _, _, peer in heard[:wanted])]
+    progress, voting = leader.progress.items(), membership.voting
+    heard = sorted([(-p.heard, -p.match, peer, p) for peer, p in progress if peer in voting and p.may_lead(since)])
+    return None if len(heard) < wanted else sorted([(peer, p) for _, _, peer, p in heard[:wanted]])
 
 
 def confirm_reads(state: CoreState, leader: Leader) -> None:
     """Rounds that a majority has answered are confirmed."""
+    if not leader.rounds:
+        return
     seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts]
     confirmed = quorum_value(state.membership, [*seen, (state.me, float("inf"))])
     while leader.rounds and leader.rounds[0].context <= confirmed:
@@ -579,7 +586,11 @@ def short_of_space(state: CoreState, leader: Leader) -> bool:
 
 
 def _short_voters(state: CoreState, leader: Leader) -> int:
-    return state.no_space + sum(bool(p.no_space) for _, p in _other_voters(state, leader))
+    short = int(state.no_space)
+    for peer, progress in leader.progress.items():
+        if progress.no_space and state.membership.is_voter(peer):
+            short += 1
+    return short
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:

@@ -23,28 +23,20 @@ class LogView:
         self._entries: list[Entry] = []
         self._sizes: list[int] = [0]  # bytes of the entries up to here, from an arbitrary zero
         self._memberships: list[tuple[int, Membership]] = [(base.index, base_membership)]
+        # These three are stored, because the core needs them many times at every step.
+        self.last = base
+        self.membership = base_membership
+        """The current membership: the latest in the log, committed or not (section 6)."""
+        self.membership_since = base.index
+        """The index of the entry that set the current membership."""
         self.append(entries)
 
     # --- reading -------------------------------------------------------------------------------------------------
 
     @property
-    def last(self) -> LogId:
-        return self._entries[-1].id if self._entries else self.base
-
-    @property
     def last_time_ms(self) -> int:
         """The time in the latest entry that has one; 0 if none in memory has."""
         return next((entry.time_ms for entry in reversed(self._entries) if entry.time_ms), 0)
-
-    @property
-    def membership(self) -> Membership:
-        """The current membership: the latest in the log, committed or not (section 6)."""
-        return self._memberships[-1][1]
-
-    @property
-    def membership_since(self) -> int:
-        """The index of the entry that set the current membership."""
-        return self._memberships[-1][0]
 
     def membership_at(self, index: int) -> Membership:
         """The latest membership at or below `index`, which must not be below the base."""
@@ -72,8 +64,8 @@ class LogView:
         low = first - self.base.index - 1
         high = last - self.base.index
         assert low >= 0, f"entries from {first} are compacted: base {self.base}"
-        if low >= high:
-            return ()
+        if low >= high - 1:
+            return (self._entries[low],) if low < high else ()
         cut = bisect_left(self._sizes, self._sizes[low] + bytes_max + 1, low, high + 1) - 1
         return tuple(self._entries[low : max(cut, low + 1)])
 
@@ -113,9 +105,15 @@ class LogView:
             assert entry.id.index == last.index + 1, f"a gap: {entry.id} after {last}"
             assert entry.id.term >= last.term, f"the term falls: {entry.id} after {last}"
             self._entries.append(entry)
+            self.last = entry.id
             self._sizes.append(self._sizes[-1] + entry.size_bytes)
             if entry.kind is EntryKind.MEMBERSHIP:
                 self._memberships.append((entry.id.index, unpack_membership(loads(entry.data))))
+                self._find_ends()
+
+    def _find_ends(self) -> None:
+        self.last = self._entries[-1].id if self._entries else self.base
+        self.membership_since, self.membership = self._memberships[-1]
 
     def truncate(self, first: int) -> None:
         """Remove all entries at or above `first`, and the memberships in them."""
@@ -125,6 +123,7 @@ class LogView:
         del self._sizes[at + 1 :]
         while self._memberships[-1][0] >= first:
             self._memberships.pop()
+        self._find_ends()
 
     def compact(self, to: LogId) -> None:
         """Remove all entries at or below `to`, which becomes the base."""
@@ -138,6 +137,7 @@ class LogView:
         later = [(i, m) for i, m in self._memberships if i > to.index]
         self._memberships = [(to.index, membership), *later]
         self.base = to
+        self._find_ends()
 
     def reset(self, to: LogId, membership: Membership) -> bool:
         """Make an installed snapshot the base. Later entries stay only if the log has the snapshot's position, with
@@ -145,9 +145,11 @@ class LogView:
         if self.term_at(to.index) == to.term and to.index >= self.base.index:
             self.compact(to)
             self._memberships[0] = (to.index, membership)
+            self._find_ends()
             return True
         self.base = to
         self._entries.clear()
         self._sizes = [0]
         self._memberships = [(to.index, membership)]
+        self._find_ends()
         return False

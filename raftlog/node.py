@@ -88,6 +88,7 @@ class TimedEvent:
     def __init__(self) -> None:
         self._wake = trio.Event()
         self._timer = trio.CancelScope()
+        self._until = float("inf")  # the timer's deadline, which is slow to ask for
 
     def ring(self) -> None:
         """End the sleep, or the next one."""
@@ -95,8 +96,8 @@ class TimedEvent:
 
     def by(self, until: float) -> None:
         """Ring at this time at the latest."""
-        if until < self._timer.deadline:
-            self._timer.deadline = until
+        if until < self._until:
+            self._until = self._timer.deadline = until
 
     async def sleep(self, until: float) -> None:
         """Until it was rung since the last sleep ended, or until this time at the latest."""
@@ -109,7 +110,7 @@ class TimedEvent:
         while True:
             with self._timer:
                 await trio.sleep_forever()
-            self._timer = trio.CancelScope()
+            self._timer, self._until = trio.CancelScope(), float("inf")
             self.ring()
 
 
@@ -255,7 +256,7 @@ class Node:
         """The exception of a turn. No turn follows it, and nothing is flushed any more."""
         self._stopping = False
         self._nursery: trio.Nursery | None = None
-        self._role: tuple[bool, int, PeerId | None] = (False, 0, None)
+        self._role: tuple[int, PeerId | None] = (0, None)
         self._role_changed = trio.Event()
 
     def _start_clock(self) -> GroupClock:
@@ -295,7 +296,8 @@ class Node:
         await self._role_changed.wait()
 
     def _look_at_role(self) -> None:
-        role = (self.is_leader(), self.core.state.term, self.core.state.leader)
+        state = self.core.state
+        role = (state.term, state.leader)
         if role != self._role:
             self._role = role
             self._role_changed.set()
@@ -342,10 +344,9 @@ class Node:
                 self.submit(own(alarm.command), lambda _: None)
             self.store_time(ALONE if alarm is None else ALONE_IF_AWAITED)
 
-    def _follow_alarm(self) -> None:
+    def _follow_alarm(self, alarm: Alarm) -> None:
         """Propose the command that the state machine waits for, if its time has come."""
-        alarm = self._machine_alarm
-        if alarm is None or self._alarm_proposed or not self.is_leader() or self.time_ms() < alarm.time_ms:
+        if self._alarm_proposed or not self.is_leader() or self.time_ms() < alarm.time_ms:
             return
 
         def done(outcome: OperationOutcome) -> None:
@@ -548,7 +549,7 @@ class Node:
     @property
     def has_work(self) -> bool:
         """The next turn has something to do."""
-        waits = self._inbox or self._reads or self._entries_wanted or self._backlog.has_work
+        waits = self._inbox or self._reads or self._entries_wanted or (self._backlog.entries and self._backlog.has_work)
         return bool(waits or (self._submitted and self._fitting(1)))
 
     def due(self) -> float:
@@ -567,16 +568,20 @@ class Node:
             envelope = self._inbox.popleft()
             _check_levels(envelope.message)
             core.step(envelope, self.clock())
-        self._read_entries()
-        self._follow_alarm()
-        self._propose()
+        # Most turns have one thing to do, and a call that finds nothing is a large part of their time.
+        if self._entries_wanted:
+            self._read_entries()
+        if self._machine_alarm is not None:
+            self._follow_alarm(self._machine_alarm)
+        if self._submitted:
+            self._propose()
         self._reads.ask()
         if timed and not self._inbox:
             now = self.clock()
             if now >= core.deadline():
                 core.on_time(now)
         self._carry_out_all()
-        while self._apply():
+        while self._backlog.entries and self._apply():
             self._carry_out_all()
         self._reads.work(long=timed)
         if core.state.stalled:
@@ -604,7 +609,7 @@ class Node:
 
     def _refuse_growing(self) -> None:
         """While space is short, refuse operations that need more, also those that have waited here."""
-        if not self._submitted or not self.is_leader() or not self.core.short_of_space():
+        if not self.is_leader() or not self.core.short_of_space():
             return
         submitted, self._submitted, self._submitted_bytes = self._submitted, [], 0
         for operation, done in submitted:
@@ -627,7 +632,7 @@ class Node:
             return
         submitted, self._submitted = self._submitted[:fitting], self._submitted[fitting:]
         self._submitted_bytes = sum(submitted_size(operation) for operation, _ in self._submitted)
-        batches = list(in_batches(submitted, self.limits, self.rsm.machine.weight))
+        batches = [submitted] if fitting == 1 else [*in_batches(submitted, self.limits, self.rsm.machine.weight)]
         time_ms = self.time_ms()
         proposals = [Proposal(self._entry_data([op for op, _ in batch]), time_ms) for batch in batches]
         outcomes = self.core.propose_many(proposals, self.clock())
@@ -652,10 +657,10 @@ class Node:
     def _carry_out(self, effects: Effects) -> None:
         if effects.events:
             self._note(effects.events)
+        if effects.send:  # first, or each write to a socket would hand the interpreter to the writer thread
+            self.transport.send(effects.send)
         if effects.save is not None:
             self._save(effects.save)
-        if effects.send:
-            self.transport.send(effects.send)
         if effects.truncated is not None:
             self.rsm.fail_waiters(effects.truncated, "its entry was overwritten here")
         if effects.committed:
@@ -671,7 +676,7 @@ class Node:
         self._entries_wanted += effects.entries_wanted
 
     def _apply(self) -> bool:
-        if not self._backlog.entries or not self._backlog.apply_some():
+        if not self._backlog.apply_some():
             return False
         self._machine_alarm = self.rsm.machine.alarm(self.rsm.overlay) if self.is_leader() else None
         self.core.applied(self.rsm.applied.index)
@@ -703,8 +708,6 @@ class Node:
     def _read_entries(self) -> None:
         """Read old entries from the disk for one peer that is behind. Only one read in each turn, because turns must
         be short."""
-        if not self._entries_wanted:
-            return
         wanted = self._entries_wanted.popleft()
         limits = self.limits
         try:

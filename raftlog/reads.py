@@ -65,10 +65,10 @@ class FairQueue:
 
     def __init__(self) -> None:
         self._queues: OrderedDict[bytes, deque[_Read]] = OrderedDict()
-        self._count = 0
+        self.count = 0
 
     def __len__(self) -> int:
-        return self._count
+        return self.count
 
     def append(self, read: _Read) -> None:
         """Add a read at the end of its token's queue."""
@@ -77,13 +77,13 @@ class FairQueue:
         if queue is None:
             queue = self._queues[token] = deque()
         queue.append(read)
-        self._count += 1
+        self.count += 1
 
     def popleft(self) -> _Read:
         """Remove the first read of the token whose turn it is."""
         token, queue = self._queues.popitem(last=False)
         read = queue.popleft()
-        self._count -= 1
+        self.count -= 1
         if queue:
             self._queues[token] = queue
         return read
@@ -92,7 +92,7 @@ class FairQueue:
         """Remove the reads whose callers have left."""
         for token, queue in list(self._queues.items()):
             self._queues[token] = deque(read for read in queue if read.caller is None or not read.caller.gone)
-            self._count -= len(queue) - len(self._queues[token])
+            self.count -= len(queue) - len(self._queues[token])
             if not self._queues[token]:
                 del self._queues[token]
 
@@ -131,7 +131,7 @@ class NodeReads:
 
     def __bool__(self) -> bool:
         """Some reads wait for a turn."""
-        return bool(self._new or self._ready or self.long or self._asked)
+        return bool(self._new or self._ready or self._asked or self.long.count)
 
     def add(
         self, read: Callable[[ReadTxn], Any], done: Callable[[Any], Any], caller: Caller | None, *, early: bool
@@ -175,7 +175,8 @@ class NodeReads:
         if not self:
             return
         asked, view = self._asked, self._node.rsm.view
-        self._answer_some(self._ready, view, SLICE_S)
+        if self._ready:
+            self._answer_some(self._ready, view, SLICE_S)
         if long and self.long:
             self._answer_long(view)
         if asked and not self._node.core.may_read_early():
@@ -203,8 +204,6 @@ class NodeReads:
             self._long_from = ended + min(ended - began, SLICE_S)
 
     def _answer_some(self, reads: deque[_Read] | FairQueue, view: ReadTxn, seconds: float) -> None:
-        if not reads:
-            return
         clock = self._node.clock
         until = clock() + seconds
         for _ in range(min(len(reads), SLICE)):

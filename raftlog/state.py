@@ -99,7 +99,10 @@ class Leader:
         return self.rounds[0].begun + hedge_s
 
     def waiting_reads(self) -> int:
-        return len(self.queued) + sum(len(r.tokens) for r in (*self.rounds, *self.confirmed))
+        waiting = len(self.queued)
+        for read_round in (*self.rounds, *self.confirmed):
+            waiting += len(read_round.tokens)
+        return waiting
 
 
 @dataclass(slots=True)
@@ -241,16 +244,18 @@ class Progress:
 
 def quorum_value(membership: Membership, values: Iterable[tuple[PeerId, float]]) -> float:
     """The greatest value that a majority of the voters has reached. A voter without a value counts as minus infinity."""
-    known = dict(values)
-    ranked = sorted([known.get(peer, -INFINITY) for peer in membership.voting], reverse=True)
-    return ranked[membership.quorum - 1] if ranked else -INFINITY
+    ranked = []
+    for peer, value in dict(values).items():
+        if peer in membership.voting:
+            ranked.append(value)
+    ranked.sort()
+    return ranked[-membership.quorum] if len(ranked) >= membership.quorum else -INFINITY
 
 
 # --- what is durable -------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Save:
+class Save(NamedTuple):
     """One transaction on log/. It stores `hard`. If `first` is not None, it also deletes all entries at or above
     `first` and appends `entries`, which begin there."""
 
@@ -260,14 +265,13 @@ class Save:
     entries: tuple[Entry, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Promise:
+class Promise(NamedTuple):
     """A message that waits until the hard state of `generation` and the log up to `index` are durable. It is dropped
     if the term changes. Without an `envelope` it is the peer's vote for itself."""
 
     term: int
     generation: int
-    index: int
+    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody calls
     envelope: Envelope | None
 
 
@@ -314,7 +318,7 @@ class Durability:
     @property
     def save_due(self) -> bool:
         """There is something to save, and no save is under way."""
-        return self.in_flight is None and (self.dirty is not None or not self.hard_durable)
+        return self.in_flight is None and (self.dirty is not None or self.generation != self.durable_generation)
 
     def begin(self, hard: HardState, entries: tuple[Entry, ...], *, with_log: bool, last: int, now: float) -> Save:
         """Begin a save. Entries that do not fit go into the next one."""
@@ -397,9 +401,8 @@ class ReadDone(NamedTuple):
     ready: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Effects:
-    """What the core asks the node to do, in this order: begin the save, send, tell clients whose entries were
+class Effects(NamedTuple):
+    """What the core asks the node to do, in this order: send, begin the save, tell clients whose entries were
     truncated, apply, answer reads, continue snapshots. The node need not wait for the save."""
 
     save: Save | None = None
@@ -547,7 +550,7 @@ class CoreState:
     @property
     def electable(self) -> bool:
         """May vote and campaign."""
-        return self.may_vote and self.membership.is_voter(self.me)
+        return self.may_vote and self.me in self.log.membership.voting
 
     @property
     def may_lead(self) -> bool:

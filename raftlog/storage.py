@@ -364,7 +364,8 @@ def journal_record(key: bytes, payload: bytes) -> JournalRecord:
 
 
 def append_entries(txn: WriteTxn, entries: Sequence[Entry], *, append: bool = True) -> None:
-    """Write entries after the last stored one. With `append=False` they may go anywhere."""
+    """Write entries after the last stored one. Raises `StoreError` if one is not the last then. With `append=False` they
+    may go anywhere."""
     for entry in entries:
         if entry.kind is EntryKind.MEMBERSHIP:
             mark_level(txn, entry.level)
@@ -377,9 +378,6 @@ def write_save(txn: WriteTxn, save: Save, journal: Sequence[JournalRecord]) -> N
     if save.first is not None:
         txn.delete_range("entries", index_key(save.first), None)
         append_entries(txn, save.entries)
-        if save.entries:
-            last = txn.last("entries")
-            assert last is not None and last[0] == index_key(save.entries[-1].id.index), f"last key {last}"
     write_journal(txn, journal)
 
 

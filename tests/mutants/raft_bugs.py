@@ -505,11 +505,6 @@ RAFT = (
                 "        for entry in save.entries:\n"
                 '            txn.put("entries", index_key(entry.id.index), dumps(pack_entry(entry)))',
             ),
-            Edit(
-                "shardkv.raftlog.storage",
-                '            assert last is not None and last[0] == index_key(save.entries[-1].id.index), f"last key {last}"',
-                "            assert last is not None",
-            ),
         ),
     ),
 )

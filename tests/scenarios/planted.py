@@ -81,7 +81,7 @@ OWN = (
             *MUTANTS["reads-at-any-leader"].edits,
             Edit(
                 "shardkv.raftlog.core",
-                "        if now - leadership.quorum_contact(state, state.role, now) > state.config.election_max_s:\n",
+                "        if not leadership.has_quorum(state, state.role, now):\n",
                 "        if False:\n",
             ),
         ),
