@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from random import Random
 from types import TracebackType
 from typing import Any
@@ -213,12 +214,13 @@ _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: Wro
 
 class _Call:
     """A call that waits for its reply until `deadline`. With `keep`, the caller may go on waiting after that
-    (`StillOut`); in between, `task` is None."""
+    (`StillOut`); in between, `task` is None. If it is `firm`, too, nothing gives it more time before that."""
 
-    __slots__ = ("body", "deadline", "failed", "keep", "out_bytes", "task", "timeout_s")
+    __slots__ = ("body", "deadline", "failed", "firm", "keep", "out_bytes", "task", "timeout_s")
 
-    def __init__(self, keep: bool) -> None:
+    def __init__(self, keep: bool, firm: bool = False) -> None:
         self.keep = keep
+        self.firm = firm
         self.task: trio.lowlevel.Task | None = None
         self.timeout_s = 0.0
         self.deadline = float("inf")
@@ -232,6 +234,15 @@ class _Call:
         if self.task is not None:
             trio.lowlevel.reschedule(self.task)
             self.task, self.deadline = None, float("inf")
+
+
+def disown(descriptor: int) -> None:
+    """In a forked process: replace a socket of the parent by another file. It is not closed, because parent and child
+    share the event queue that it is registered in."""
+    if descriptor >= 0:
+        nothing = os.open(os.devnull, os.O_RDWR)
+        os.dup2(nothing, descriptor, inheritable=False)
+        os.close(nothing)
 
 
 class _Connection:
@@ -259,16 +270,14 @@ class _Connection:
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
         self.limits = PROTOCOL_LIMITS
+        self._deframer = Deframer()
         self.scope = trio.CancelScope()
 
     def let_go(self) -> None:
-        """In a forked process: stop using the socket, which belongs to the parent. The descriptor is replaced by
-        another file, because parent and child share the event queue that it is registered in."""
+        """In a forked process: stop using the socket, which belongs to the parent."""
         self.forked = True
-        if self.stream is not None and self.stream.socket.fileno() >= 0:
-            nothing = os.open(os.devnull, os.O_RDWR)
-            os.dup2(nothing, self.stream.socket.fileno(), inheritable=False)
-            os.close(nothing)
+        if self.stream is not None:
+            disown(self.stream.socket.fileno())
 
     def put(self, number: int, data: bytes) -> None:
         """Queue a request."""
@@ -289,7 +298,8 @@ class _Connection:
                 self._out_bytes += size
                 call = self.calls[number]
                 call.out_bytes = size
-                call.deadline = max(call.deadline, now + call.timeout_s + self._out_bytes / SLOWEST_BYTES_PER_S)
+                if not call.firm:
+                    call.deadline = max(call.deadline, now + call.timeout_s + self._out_bytes / SLOWEST_BYTES_PER_S)
         if len(taken) == len(self.unsent):
             self.unsent.clear()
         else:
@@ -312,13 +322,17 @@ class _Connection:
                 self.wake.set()
         return call
 
+    def drop(self, number: int) -> None:
+        """Forget a call. If its request is not sent yet, it never is."""
+        self.unsent.pop(number, None)
+        self._remove(number)
+
     async def wait(self, number: int, call: _Call) -> Any:
         """Wait for the reply to a queued request. Raises `CallFailed`. If it is cancelled before the request is sent,
         the request is dropped."""
 
         def abort(_: Any) -> trio.lowlevel.Abort:
-            self.unsent.pop(number, None)
-            self._remove(number)
+            self.drop(number)
             return trio.lowlevel.Abort.SUCCEEDED
 
         if number in self.calls:  # else it ended while nobody waited
@@ -334,16 +348,15 @@ class _Connection:
         for number, call in [(number, call) for number, call in self.calls.items() if call.deadline <= now]:
             unsent = number in self.unsent
             until = (self._heard if unsent else self._busy) + call.timeout_s
-            if until > now:
+            if until > now and not call.firm:
                 call.deadline = until
                 continue
             text = f"no answer from {self.address} in {call.timeout_s:g} s"
             if call.keep:
-                call.keep = False
+                call.keep = call.firm = False
                 call.end(None, StillOut(text, partial(self._wait, self, number, call)))
                 continue
-            self.unsent.pop(number, None)
-            self._remove(number)
+            self.drop(number)
             call.end(None, CallFailed(text, sent=not unsent))
         return min((call.deadline for call in self.calls.values()), default=float("inf"))
 
@@ -352,6 +365,15 @@ class _Connection:
         self._heard = now
         if busy:
             self._busy = now
+
+    def replies_in(self, data: bytes, now: float) -> list[tuple[int, Any]]:
+        """Data arrived. Returns the number and the body of each reply that it completes. Raises `CodecError`."""
+        bodies = self._deframer.feed(data)
+        if len(bodies) == 1:
+            self.heard(now, busy=len(bodies[0]) > BULK_BYTES or self._deframer.wanted > BULK_BYTES)
+            return decode_replies(bodies[0])
+        self.heard(now, busy=max([self._deframer.wanted, *map(len, bodies)]) > BULK_BYTES)
+        return [reply for body in bodies for reply in decode_replies(body)]
 
     def answered(self, number: int, body: Any) -> None:
         """Handle a reply. The caller may be gone. A reply to a request that was not sent is ignored."""
@@ -404,7 +426,7 @@ class TcpRpcClient:
         self._token = token
         self._cluster = cluster_id
         self._routes = routes or {}
-        self._numbers = 0
+        self._numbers = count(1)
         self._connections: dict[tuple[str, int | None], _Connection] = {}
         self._others: list[TcpRpcClient] = []
         """See `with_secret`."""
@@ -459,8 +481,7 @@ class TcpRpcClient:
         """See `RpcClient.call`. Calls made in one turn of the loop leave in one write."""
         if self._nursery is None:
             raise CallFailed("the client is closed", sent=False)
-        self._numbers += 1
-        number = self._numbers
+        number = next(self._numbers)
         try:
             data = encode_request(number, method, args)
         except CodecError as error:
@@ -480,6 +501,11 @@ class TcpRpcClient:
         """See `RpcClient.start_soon`."""
         if self._nursery is not None:
             self._nursery.start_soon(contained, work)
+
+    def resume(self, connection: _Connection, number: int, call: _Call, timeout_s: float, keep: bool) -> Awaitable[Any]:
+        """Wait as `call` does, for a request that was queued or sent before."""
+        call.keep = keep
+        return self._reply(connection, number, call, timeout_s + connection._out_bytes / SLOWEST_BYTES_PER_S)
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:
         call.timeout_s, call.deadline = timeout_s, trio.current_time() + timeout_s
@@ -515,11 +541,7 @@ class TcpRpcClient:
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
-                async with stream, trio.open_nursery() as nursery:
-                    nursery.start_soon(self._receive, connection, stream, nursery.cancel_scope)
-                    with suppress(trio.BrokenResourceError):
-                        await self._send(connection, stream)
-                    nursery.cancel_scope.cancel()
+                await self._talk(connection, stream)
         except HandshakeRefused as refused:
             why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer)
         except WrongCertificate as error:
@@ -532,6 +554,13 @@ class TcpRpcClient:
         finally:
             connection.close(why, failure)
 
+    async def _talk(self, connection: _Connection, stream: Stream) -> None:
+        async with stream, trio.open_nursery() as nursery:
+            nursery.start_soon(self._receive, connection, stream, nursery.cancel_scope)
+            with suppress(trio.BrokenResourceError):
+                await self._send(connection, stream)
+            nursery.cancel_scope.cancel()
+
     async def _send(self, connection: _Connection, stream: Stream) -> None:
         while True:
             while not (batch := connection.take(trio.current_time())):
@@ -541,16 +570,11 @@ class TcpRpcClient:
             await stream.send_all(b"".join(encode_batch(batch, connection.limits)))
 
     async def _receive(self, connection: _Connection, stream: Stream, scope: trio.CancelScope) -> None:
-        deframer = Deframer()
         why = "the connection was closed"
         try:
             while data := await stream.receive_some(RECEIVE_BYTES):
-                bodies = deframer.feed(bytes(data))
-                longest = max(map(len, bodies), default=0)
-                connection.heard(trio.current_time(), busy=max(longest, deframer.wanted) > BULK_BYTES)
-                for body in bodies:
-                    for number, reply in decode_replies(body):
-                        connection.answered(number, reply)
+                for number, reply in connection.replies_in(bytes(data), trio.current_time()):
+                    connection.answered(number, reply)
         except trio.BrokenResourceError as error:
             why = f"the connection was lost: {error.__cause__ or error}"
         except CodecError as error:

@@ -108,26 +108,38 @@ class TlsStream(trio.abc.AsyncResource):
             raise trio.BrokenResourceError(f"TLS: {error.reason or error}") from error
         return self._outgoing.read()
 
+    def unseal(self, data: bytes) -> bytes:
+        """Decrypt what somebody else has read from the socket, as far as it is whole. Raises `trio.BrokenResourceError`."""
+        self._incoming.write(data)
+        pieces, has_ended = self._decrypted(READ_BYTES)
+        if has_ended and not pieces:
+            raise trio.BrokenResourceError("TLS: closed")
+        return b"".join(pieces)
+
+    def _decrypted(self, max_bytes: int) -> tuple[list[bytes], bool]:
+        """What has arrived, and whether the other side has said that this is the end."""
+        pieces: list[bytes] = []
+        try:
+            while self._incoming.pending or self._tls.pending():
+                if not (piece := self._tls.read(max_bytes)):
+                    return pieces, True
+                pieces.append(piece)
+        except ssl.SSLWantReadError:  # the rest of a record is still to come
+            pass
+        except ssl.SSLError as error:
+            raise trio.BrokenResourceError(f"TLS: {error.reason or error}") from error
+        return pieces, False
+
     async def send_all(self, data: bytes) -> None:
         """Like `trio.SocketStream.send_all`."""
         await self.raw.send_all(self.seal(data))
 
     async def receive_some(self, max_bytes: int = READ_BYTES) -> bytes:
         """Like `trio.SocketStream.receive_some`, but it may return more than `max_bytes`."""
-        pieces: list[bytes] = []
-        while not pieces:
-            try:
-                while self._incoming.pending or self._tls.pending():
-                    if not (piece := self._tls.read(max_bytes)):
-                        return b"".join(pieces)  # it has said that this is the end
-                    pieces.append(piece)
-            except ssl.SSLWantReadError:  # the rest of a record is still to come
-                pass
-            except ssl.SSLError as error:
-                raise trio.BrokenResourceError(f"TLS: {error.reason or error}") from error
-            if not pieces and not await self._take_in():
-                break
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        while True:
+            pieces, has_ended = self._decrypted(max_bytes)
+            if pieces or has_ended or not await self._take_in():
+                return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     async def aclose(self) -> None:
         """Close the socket."""

@@ -1,7 +1,7 @@
 """The client of a cluster: `connect` on Trio and asyncio, `connect_sync` in scripts and threads.
 
-All operations are methods of `Client`. Their work runs on Trio. If the caller is on asyncio or in a plain thread, the
-work runs in a background thread (`shardkv.client.background`), and the caller waits for it.
+All operations are methods of `Client`. The caller makes the first attempt itself (`shardkv.client.first_attempt`). The rest
+of the work runs on Trio: for callers on asyncio or in a plain thread, in a background thread (`shardkv.client.background`).
 
 **The guarantees**:
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
@@ -42,7 +42,9 @@ from shardkv.arguments import NO_TTL, key_bytes, row_limit, ttl_ms, value_bytes,
 from shardkv.client.background import Background, Runner, loop, run_here
 from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.group_caller import GroupCaller, after_a_lost_reply
+from shardkv.client.drivers import ThreadDriver, TrioDriver
+from shardkv.client.first_attempt import FirstAttempts
+from shardkv.client.group_caller import Begun, GroupCaller, after_a_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.lock import Lock, SyncLock
 from shardkv.client.opening import only_async_with
@@ -79,6 +81,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_shared import SharedRpcClient
 from shardkv.raftlog.net.tls import caller_context
 from shardkv.replies import (
     Change,
@@ -145,6 +148,8 @@ class Client:
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
         self._direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
         """Commits a write in the caller's thread, which waits for the disk (`open_sync`). None: send it to the server."""
+        self._first: FirstAttempts | None = None
+        """Makes the first attempt of a call where the caller is, if the network is TCP."""
         self.deadline_s = deadline_s
         self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
         self._session = ClientSession(router.rng) if sessions else None
@@ -158,7 +163,7 @@ class Client:
         client = copy(self)
         client._is_urgent = True
         client._run = run_here
-        client._direct = None
+        client._direct = client._first = None
         return client
 
     @property
@@ -179,7 +184,7 @@ class Client:
         raw = key_bytes(key)
         found = False if self.look is None else self.look(raw)
         if found is False:
-            found = await self._run(lambda: self._get(raw, deadline_s))
+            found = get_result(await self._run_read(Method.GET, [raw], raw, deadline_s))
         if found is not None:
             return found
         if default is _NONE:
@@ -303,7 +308,7 @@ class Client:
     async def ttl(self, key: str | bytes, *, deadline_s: float | None = _DEFAULT) -> float | None:
         """How many seconds are left until a key expires; None if it does not. Raises `NoKey` if it is missing."""
         raw = key_bytes(key)
-        reply = await self._run(lambda: self._read(Method.TTL, [raw], raw, deadline_s))
+        reply = await self._run_read(Method.TTL, [raw], raw, deadline_s)
         left_ms = read_result(reply, ttl_ms_of)
         return None if left_ms is None else left_ms / 1000
 
@@ -326,16 +331,26 @@ class Client:
         done = await self._run_transact(command, deadline_s)
         return txn.TxnResult(done.held, [_step_result(result) for result in done.results])
 
+    def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
+        """`_read`, from the caller's thread."""
+        if self._first is not None:
+            return self._first.read(method, args, of, self._deadline(deadline_s))
+        return self._run(partial(self._read, method, args, of, deadline_s))
+
     async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
         """`_write`, from the caller's thread."""
         if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
             return result_of(reply, number_of)
+        if self._first is not None:
+            return await self._first.write(command, encoded(command), number_of, self._deadline(deadline_s))
         return await self._run(partial(self._write, command, deadline_s))
 
     async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
         """`_transact`, from the caller's thread."""
         if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
             return result_of(reply, partial(outcome_of, command))
+        if self._first is not None and (data := _unless_too_long(command)):
+            return await self._first.write(command, data, partial(outcome_of, command), self._deadline(deadline_s))
         return await self._run(partial(self._transact, command, deadline_s))
 
     async def _read(
@@ -346,14 +361,15 @@ class Client:
         deadline_s: Any = _DEFAULT,
         *,
         ask_again_s: float | None = None,
+        begun: Begun | None = None,
     ) -> Reply:
         """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
         says when to repeat the request."""
         limit = self._deadline(deadline_s)
         finder = GroupFinder(self._router, of)
-        with trio.move_on_after(float("inf") if limit is None else limit):
+        with _until(limit, begun):
             await finder.start()
-            return await finder.read(method, args, ask_again_s, urgent=self._is_urgent)
+            return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
         raise Unavailable(finder.timeout_text(limit))
 
     def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Awaitable[int]:
@@ -372,23 +388,33 @@ class Client:
             return await write_compared(command, self._get, self._transact, limit)
         return await self._send(command, data, partial(outcome_of, command), limit)
 
-    async def _send(self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None) -> T:
+    async def _send(
+        self,
+        command: KeyCommand,
+        data: bytes,
+        decode: Callable[[Reply], T],
+        limit: float | None,
+        write: Write | None = None,
+        begun: Begun | None = None,
+    ) -> T:
         """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
-        place in the session, and all attempts."""
+        place in the session, and all attempts. If the first attempt has `begun`, the caller has made the `write`."""
         finder = GroupFinder(self._router, command.key)
-        write, answered = None, False
+        answered = False
         try:
-            with _NO_DEADLINE if limit is None else trio.move_on_after(limit):
+            with _until(limit, begun):
                 shard = await finder.start()
                 session = None if self._session is None else self._session.of(shard)
-                if session is not None:
-                    await session.enter(finder, urgent=self._is_urgent)
-                write = Write(command, data, session, self._resend)
+                if write is None:
+                    if session is not None:
+                        await session.enter(finder, urgent=self._is_urgent)
+                    write = Write(command, data, session, self._resend)
+                    write.begin()
                 while True:
-                    group = await finder.group()
-                    if group.is_crowded and not self._is_urgent:
+                    group = await finder.group() if begun is None else begun.group
+                    if group.is_crowded and not self._is_urgent and begun is None:
                         await group.wait_turn(in_session=session is not None)
-                    reply = await write.attempt(group)
+                    reply, begun = await write.attempt(group, begun), None
                     if reply is None:
                         await finder.silent(group)
                     elif reply.code is Code.WRONG_GROUP:
@@ -530,6 +556,20 @@ class Client:
             return object.__getattribute__(self, "_old_page" if name == "page" else name)
 
 
+def _unless_too_long(command: Transact) -> bytes | None:
+    try:
+        return encoded(command)
+    except Refused:  # `_transact` may find another way
+        return None
+
+
+def _until(limit: float | None, begun: Begun | None) -> AbstractContextManager[object]:
+    """Ends a block at the deadline of its call."""
+    if limit is None:
+        return _NO_DEADLINE
+    return trio.move_on_after(limit) if begun is None else trio.move_on_at(begun.began + limit)
+
+
 def _step_result(result: StepResult) -> Any:
     """As `TxnResult` has it."""
     return Versioned(result.value, result.version) if isinstance(result, KeyRead) else _as_sent(result)
@@ -669,6 +709,7 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
 
 
 def _unopened(
+    kind: type[TcpRpcClient],
     addresses: tuple[str, ...],
     *,
     cluster: bytes = b"",
@@ -678,7 +719,7 @@ def _unopened(
     **options: Any,
 ) -> tuple[TcpRpcClient, Client]:
     """A client and its network. The network must be opened before the first call."""
-    network = TcpRpcClient(cluster, routes, find_token(None, token, ca))
+    network = kind(cluster, routes, find_token(None, token, ca))
     return network, make_client(network, addresses, SystemRandom(), **options)
 
 
@@ -709,7 +750,8 @@ async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Cli
     two processes may let this loop end.)
     """
     addresses, options = _located(where, options)
-    async with in_use(*_unopened(addresses, **options)) as client:
+    kind = TcpRpcClient if trio.lowlevel.in_trio_run() else SharedRpcClient
+    async with in_use(*_unopened(kind, addresses, **options)) as client:
         yield client
 
 
@@ -718,10 +760,12 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
     """Open the client's network, and close both at the end of the block. On asyncio they run in the background."""
     if trio.lowlevel.in_trio_run():
         async with network:
+            if isinstance(network, TcpRpcClient):
+                client._first = FirstAttempts(client, TrioDriver(network))
             try:
                 yield client
             finally:
-                client._run = _closed
+                client._run, client._first = _closed, None
                 try:
                     if client._kept_values():  # a cancelled block does not wait for this
                         await client._release_values()
@@ -729,8 +773,12 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
                     client._router.is_closed = True
     else:
         background = Background(network)
-        client._run = background.awaited
+        client._run, driver = background.awaited, None
         try:
+            if isinstance(network, SharedRpcClient):
+                from shardkv.client.asyncio_driver import AsyncioDriver  # loads asyncio
+
+                client._first = FirstAttempts(client, driver := AsyncioDriver(network))
             yield client
         finally:
             try:
@@ -739,6 +787,8 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
                         await background.awaited(client._release_values)
             finally:
                 background.close()
+                if driver is not None:
+                    driver.close()
 
 
 def _closed(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
@@ -752,8 +802,8 @@ def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
     """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
     `with`, call `close` at the end. The arguments are those of `connect`."""
     addresses, options = _located(where, options)
-    _unopened(addresses, **options)  # raises now if an option is wrong
-    return SyncClient(partial(_unopened, addresses, **options))
+    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
+    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))
 
 
 def _finished(call: Coroutine[Any, Any, T]) -> T:
@@ -859,12 +909,15 @@ class SyncClient:
     def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
         """`make` returns a client and its network. The network must be opened before the first call."""
         self._make = make
+        self._client: Client
         self._process = 0
         """The process that connected last, 0 before the first call."""
         self._is_closed = False
 
     def opened(self) -> Client:
         """The `Client` that does the work in this process."""
+        if self._process == os.getpid() and not self._is_closed:
+            return self._client
         with loop.opening:
             if self._is_closed:
                 raise RuntimeError("this client is closed")
@@ -872,6 +925,8 @@ class SyncClient:
                 network, self._client = self._make()
                 self._background = Background(network)
                 self._client._run = self._background.blocking
+                if isinstance(network, SharedRpcClient):
+                    self._client._first = FirstAttempts(self._client, ThreadDriver(network))
                 self._process = os.getpid()
             return self._client
 

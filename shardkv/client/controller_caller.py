@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
@@ -52,12 +52,13 @@ class ControllerCaller(GroupCaller):
         *,
         repeatable: bool = False,
         late_s: float | None = None,
+        begun: Begun | None = None,
     ) -> Attempt:
         """See `GroupCaller.attempt`."""
         now = trio.current_time()
         if now >= self._told_at + OLD_S and now >= self._asked_at + SILENT_S:
             self._ask([(0, self.likely_leader)], replace=True)
-        attempt = await super().attempt(method, args, timeout_s, repeatable=repeatable, late_s=late_s)
+        attempt = await super().attempt(method, args, timeout_s, repeatable=repeatable, late_s=late_s, begun=begun)
         if attempt.reply is None and trio.current_time() >= self._searched_at + SILENT_S:
             self._searched_at = trio.current_time()
             peers, first = self.peers(), self._turns * PEERS_AT_ONCE

@@ -14,10 +14,11 @@ tell when a reply is late (`RoundTrip`).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -34,6 +35,8 @@ ATTEMPT_MAX_S = 8.0
 slow group can commit them, the group stays slow."""
 BACKOFF_S = (0.01, 0.2)
 """The shortest and the longest pause after all peers were asked and none of them leads."""
+BACKOFF_FACTOR = 1.2
+"""How much longer each pause is than the last. So a new leader is found at most a fifth of the election's time later."""
 BUSY_S = 0.1
 """The longest pause before a busy leader is asked again."""
 FIRST_LATE_S = 0.1
@@ -121,10 +124,19 @@ class _Request:
 
     method: int
     args: list[Any]
-    trip: RoundTrip
     late_s: float
     free: bool
     until: float
+
+
+class Begun(NamedTuple):
+    """An attempt that its caller has begun (`shardkv.client.first_attempt`): the request went to `server` at `began`.
+    `reply` takes the `timeout_s` and `keep` of `RpcClient.call`, and goes on as that does."""
+
+    group: GroupCaller
+    server: str
+    began: float
+    reply: Callable[[float, bool], Awaitable[Any]]
 
 
 class GroupCaller:
@@ -139,7 +151,7 @@ class GroupCaller:
         self._rng = rng
         self.likely_leader = addresses[0]
         """The peer that probably leads."""
-        self._trips: dict[int, RoundTrip] = {}
+        self._trips: defaultdict[int, RoundTrip] = defaultdict(RoundTrip)
         """By method: a page of a shard takes longer than a get."""
         self._repeats = REPEATS_MAX
         """How many requests may be repeated now."""
@@ -176,39 +188,37 @@ class GroupCaller:
         *,
         repeatable: bool = False,
         late_s: float | None = None,
+        begun: Begun | None = None,
     ) -> Attempt:
         """Send a request to the peer that probably leads. If it does not, `likely_leader` changes.
 
         Only a `repeatable` request may be sent more than once during the attempt, and then also to other peers.
         `late_s` says when to repeat a request that may take any time and costs nothing to repeat, for example a
-        change of the configuration.
+        change of the configuration. With `begun`, the request was sent already.
 
         Raises `Refused` if no peer accepts the token. This attempt has no effect then, but an earlier one may have.
         """
-        trip = self._trips.get(method)
-        if trip is None:
-            trip = self._trips[method] = RoundTrip()
-        server, began = self.likely_leader, trio.current_time()
+        server, began = (self.likely_leader, trio.current_time()) if begun is None else (begun.server, begun.began)
         free = late_s is not None
-        late_s = trip.late_s if late_s is None else late_s
+        late_s = self._trips[method].late_s if late_s is None else late_s
         timeout_s = max(timeout_s, 2 * late_s)
-        request = _Request(method, args, trip, late_s, free, began + timeout_s)
+        request = _Request(method, args, late_s, free, began + timeout_s)
         attempt = None
         if not free:
             self._attempts += 1
             self.is_crowded = self.is_crowded or self._attempts >= ATTEMPTS_AT_ONCE
         try:
             if not repeatable or (args and type(args[-1]) is bytes and len(args[-1]) > REPEATED_BYTES_MAX):
-                attempt = await self.answer(request, server, began, self.send(request, server, timeout_s))
+                attempt = await self.answer(request, server, began, self._first(request, server, timeout_s, begun))
             else:
-                attempt = await self._repeating(request, server, began)
+                attempt = await self._repeating(request, server, began, begun)
         finally:
             if not free:
                 self._attempts -= 1
                 self.is_crowded = self.is_crowded and self._wake_next()
             waited_s = trio.current_time() - began
-            if attempt is None and waited_s > SHORTEST_LATE_S:
-                self._next_after(server)  # cancelled: the caller's deadlines may always be before those of the attempts
+            if attempt is None:
+                self.gave_up(server, waited_s)
             if (attempt is None or attempt.timed_out) and waited_s > ATTEMPT_S - 1e-6:
                 self._repeats = min(self._repeats + 1, REPEATS_MAX)
         if attempt.reply is None:
@@ -217,9 +227,36 @@ class GroupCaller:
                 raise Refused(attempt.why)
         return attempt
 
-    async def _repeating(self, request: _Request, server: str, began: float) -> Attempt:
+    def wait_s(self, method: int, deadline_s: float | None) -> float:
+        """How long a caller waits for a reply before it is late, or the deadline is there."""
+        late_s = self._trips[method].late_s
+        return late_s if deadline_s is None or late_s < deadline_s else deadline_s
+
+    def replied(self, server: str, method: int, seconds: float) -> None:
+        """A peer has answered a request after this time."""
+        if self.wrong_servers or self.denied:
+            self.wrong_servers.pop(server, None)
+            self.denied.pop(server, None)
+        self._trips[method].add(seconds)
+        if self._repeats < REPEATS_MAX:
+            self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
+
+    def gave_up(self, server: str, waited_s: float) -> None:
+        """An attempt was cancelled. The caller's deadlines may always be before those of the attempts."""
+        if waited_s > SHORTEST_LATE_S:
+            self._next_after(server)
+
+    def _first(
+        self, request: _Request, server: str, timeout_s: float, begun: Begun | None, *, keep: bool = False
+    ) -> Awaitable[Any]:
+        if begun is None:
+            return self.send(request, server, timeout_s, keep=keep)
+        return begun.reply(max(begun.began + timeout_s - trio.current_time(), 0.0), keep)
+
+    async def _repeating(self, request: _Request, server: str, began: float, begun: Begun | None) -> Attempt:
         try:
-            return await self.answer(request, server, began, self.send(request, server, request.late_s, keep=True))
+            reply = self._first(request, server, request.late_s, begun, keep=True)
+            return await self.answer(request, server, began, reply)
         except StillOut as first:
             attempt = await _RepeatedRequest(self, request).run(server, began, first)
             if attempt.timed_out:
@@ -270,8 +307,7 @@ class GroupCaller:
         if code is Code.MAYBE:
             self._next_after(server)
             return Attempt(None, True, f"{server}: {reason_in(answer)}")
-        request.trip.add(trio.current_time() - began)
-        self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
+        self.replied(server, request.method, trio.current_time() - began)
         if code is Code.NOT_YET:
             self._next_after(server)  # this peer is behind, perhaps for long: it may be cut off from the others
         return Attempt(answer, False, "")
@@ -297,7 +333,7 @@ class GroupCaller:
         if within or not rounds:
             return 0.0
         low, high = BACKOFF_S
-        grown: float = low * 2 ** min(rounds - 1, 10)
+        grown: float = low * BACKOFF_FACTOR ** min(rounds - 1, 20)
         return min(high, grown) * self._rng.uniform(0.5, 1.0)
 
     async def call(

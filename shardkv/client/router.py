@@ -26,7 +26,7 @@ from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, GroupCaller, another_format, next_attempt_s
+from shardkv.client.group_caller import ATTEMPT_S, Begun, GroupCaller, another_format, next_attempt_s
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import Maybe, Refused
 from shardkv.protocol import Code, Method
@@ -246,6 +246,13 @@ class Router:
         hint = self._hints.get(shard)
         return (hint and hint.gid) or self._routing.owner(shard, ahead=False)
 
+    def known(self, of: bytes | int) -> tuple[int, GroupCaller | None]:
+        """A shard or the shard of a key, and the group to ask first, if that is known. For any thread."""
+        if self._routing is None:
+            return 0, None
+        shard = of if isinstance(of, int) else shard_of(of, len(self._routing.current.shards))
+        return shard, self.group(shard, ahead=False)
+
     def why_unserved(self, shard: int) -> str:
         """For people, if `group` finds none."""
         if gid := self.owner(shard):
@@ -361,16 +368,18 @@ class GroupFinder:
             self._ask(check=True)
             await trio.sleep(RETRY_S)
 
-    async def read(self, method: Method, args: list[Any], late_s: float | None = None, *, urgent: bool) -> Reply:
-        """Ask until the group that serves the shard replies. `late_s` as in `GroupCaller.attempt`. An `urgent` read
-        does not wait for other calls."""
+    async def read(
+        self, method: Method, args: list[Any], late_s: float | None = None, *, urgent: bool, begun: Begun | None = None
+    ) -> Reply:
+        """Ask until the group that serves the shard replies. `late_s` and `begun` as in `GroupCaller.attempt`. An `urgent`
+        read does not wait for other calls."""
         attempt_s = ATTEMPT_S
         while True:
-            group = await self.group()
-            if group.is_crowded and late_s is None and not urgent:
+            group = await self.group() if begun is None else begun.group
+            if group.is_crowded and late_s is None and not urgent and begun is None:
                 await group.wait_turn()
-            attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=late_s)
-            attempt_s = next_attempt_s(attempt_s, attempt)
+            attempt = await group.attempt(method, args, attempt_s, repeatable=True, late_s=late_s, begun=begun)
+            attempt_s, begun = next_attempt_s(attempt_s, attempt), None
             if attempt.reply is None:
                 await self.silent(group)
                 continue

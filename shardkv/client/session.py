@@ -17,16 +17,17 @@ client raises `Maybe`.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from math import inf
 from random import Random, SystemRandom
 from typing import NamedTuple, TypeVar
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, GroupCaller, another_format, next_attempt_s
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller, another_format, next_attempt_s
 from shardkv.client.router import GroupFinder
 from shardkv.errors import KvError, Maybe, NoKey, NotANumber, Refused, SeveralShards, Unavailable, VersionMismatch
 from shardkv.protocol import (
@@ -35,7 +36,6 @@ from shardkv.protocol import (
     MAX_VALUE_BYTES,
     WOULD_HAVE,
     Code,
-    Command,
     KeyCommand,
     Method,
     Transact,
@@ -66,16 +66,22 @@ class SessionHeader(NamedTuple):
 
 @dataclass(slots=True)
 class ShardSession:
-    """The session of one client on one shard. `open` has the numbers of the writes in progress."""
+    """The session of one client on one shard. `open` has the writes in progress, each with its number.
+
+    `is_free`, `begin`, `leave` and `seen` are for any thread, the rest is for the client's loop. They take no lock: a signal
+    handler that writes would wait for ever for the thread that it has interrupted."""
 
     client: int
     next_seq: int = 1
     as_of: int = 0
-    open: set[int] = field(default_factory=set)
+    open: dict[object, int] = field(default_factory=dict)
     recent_until: float = -inf
     """See `RECENT_S`."""
     values: tuple[int, bytes] | None = None
     """The number and a key of the last write whose reply had a value, until the shard has heard that it may drop it."""
+    _numbers: Iterator[int] = field(default_factory=lambda: count(1))
+    _entering: int = 0
+    """How many writes are in `enter`."""
     _entered: int = 0
     """How many writes have a place in the window, and no number yet."""
     _urgent: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
@@ -85,18 +91,27 @@ class ShardSession:
     async def enter(self, finder: GroupFinder, *, urgent: bool) -> None:
         """Wait until a write may `begin`, which it must do at once: there is a place in the window, and the tick is recent.
         Writes get their places in order, the `urgent` ones first."""
-        if self.is_full:  # always so while others wait
-            await (self._urgent if urgent else self._line).park()
-        else:
-            self._entered += 1
+        self._entering += 1  # before it looks: see `leave`
+        has_place = False
         try:
+            if self.is_full:  # always so while others wait, or `let_in` is about to run
+                await (self._urgent if urgent else self._line).park()
+            else:
+                self._entered += 1
+            has_place = True
             if trio.current_time() >= self.recent_until:
                 await self._ask_tick(finder)
         except BaseException:  # tidy: it is raised again
-            self._entered -= 1
-            self._let_in()
+            self._entered -= has_place
+            self.let_in()
             raise
+        finally:
+            self._entering -= 1
         self._entered -= 1
+
+    def is_free(self, now: float) -> bool:
+        """Whether a write may `begin` without `enter`. It must then check itself that its number is within the window."""
+        return not self._entering and now < self.recent_until and len(self.open) < WINDOW
 
     async def _ask_tick(self, finder: GroupFinder) -> None:
         """All writes to the shard wait for this request, also those of a lock. So it is always urgent."""
@@ -108,28 +123,29 @@ class ShardSession:
                     self.seen(number_of(reply) if reply.code is Code.OK else None)
                 self.recent_until = trio.current_time() + RECENT_S
 
-    def _let_in(self) -> None:
+    def let_in(self) -> None:
+        """Give the free places to writes that wait."""
         while (self._urgent or self._line) and not self.is_full:
             self._entered += 1
             (self._urgent or self._line).unpark()
 
-    def begin(self) -> SessionHeader:
+    def begin(self, write: object) -> SessionHeader:
         """The header of a new write."""
-        seq = self.next_seq
-        self.next_seq += 1
-        self.open.add(seq)
-        return SessionHeader(self.client, seq, min(self.open), self.as_of)
+        self.open[write] = self.next_seq  # not above its number, so no other thread acknowledges that meanwhile
+        seq = self.open[write] = next(self._numbers)
+        if seq >= self.next_seq:
+            self.next_seq = seq + 1
+        return SessionHeader(self.client, seq, min(self.open.values(), default=seq), self.as_of)
 
-    def end(self, header: SessionHeader) -> None:
-        """The write will not be sent again."""
-        self.open.discard(header.seq)
-        self._let_in()
+    def leave(self, write: object) -> bool:
+        """The write will not be sent again. Returns whether `let_in` must follow. It may be called again."""
+        self.open.pop(write, None)
+        return self._entering > 0
 
-    def renew(self, header: SessionHeader) -> SessionHeader:
+    def renew(self, write: object) -> SessionHeader:
         """A new header for a write that had no effect. It keeps its place."""
-        self.open.discard(header.seq)
-        renewed = self.begin()
-        self._let_in()
+        renewed = self.begin(write)
+        self.let_in()
         return renewed
 
     def seen(self, tick: int | None) -> None:
@@ -140,7 +156,7 @@ class ShardSession:
     @property
     def is_full(self) -> bool:
         """Whether a new write must wait until another one ends."""
-        return (self.next_seq - min(self.open) if self.open else 0) + self._entered >= WINDOW
+        return self.next_seq - min(self.open.values(), default=self.next_seq) + self._entered >= WINDOW
 
 
 class ClientSession:
@@ -157,12 +173,12 @@ class ClientSession:
         self._shards: dict[int, ShardSession] = {}
 
     def of(self, shard: int) -> ShardSession:
-        """The session on `shard`."""
+        """The session on `shard`. Any thread may ask."""
         if self._process != os.getpid():
             self._begin(SystemRandom())
         session = self._shards.get(shard)
         if session is None:
-            session = self._shards[shard] = ShardSession(self.client)
+            session = self._shards.setdefault(shard, ShardSession(self.client))
         return session
 
     def kept_values(self) -> list[bytes]:
@@ -240,28 +256,36 @@ class Write:
     """A write in progress. Each attempt goes to the group that serves the shard at that time. With `resend`, a write
     without a session that names a version is also sent again after a lost reply. `data` is the encoded command."""
 
-    def __init__(self, command: Command, data: bytes, session: ShardSession | None, resend: bool = False) -> None:
+    def __init__(self, command: KeyCommand, data: bytes, session: ShardSession | None, resend: bool = False) -> None:
         self.command = command
-        self._data = data
+        self.data = data
         self.session = session
-        self.header = session.begin() if session is not None else NO_SESSION
+        self.header = NO_SESSION
         self.attempt_s = ATTEMPT_S
         self.uncertain = False
         """An attempt may have taken effect, or may still do so."""
-        by_version = not isinstance(command, KeyCommand) or (
-            not isinstance(command, Transact) and command.version is not None
+        self.repeatable = session is not None or (
+            resend and not isinstance(command, Transact) and command.version is not None
         )
-        self.repeatable = session is not None or (resend and by_version)
 
-    async def attempt(self, group: GroupCaller) -> Reply | None:
-        """Send the write once. Returns the reply, or None if it must be sent again. Raises `Maybe` if it may have
-        taken effect and must not be sent again. That is so if its session has expired, or if there is no session and
-        the write could take effect twice."""
+    def begin(self) -> None:
+        """Take a number in the session, before the first attempt."""
+        if self.session is not None:
+            self.header = self.session.begin(self)
+
+    async def attempt(self, group: GroupCaller, begun: Begun | None = None) -> Reply | None:
+        """Send the write once, unless that has `begun`. Returns the reply, or None if it must be sent again. Raises `Maybe`
+        if it may have taken effect and must not be sent again. That is so if its session has expired, or if there is no
+        session and the write could take effect twice."""
         # If the deadline ends this call, the write may still be on its way.
         before, self.uncertain = self.uncertain, True
         try:
             attempt: Attempt = await group.attempt(
-                Method.WRITE, [*self.header, self._data], self.attempt_s, repeatable=self.session is not None
+                Method.WRITE,
+                [*self.header, self.data],
+                self.attempt_s,
+                repeatable=self.session is not None,
+                begun=begun,
             )
         except Refused:
             self.uncertain = before
@@ -276,17 +300,21 @@ class Write:
             reply = decode_reply(attempt.reply, ok_fields(self.command))
         except CodecError as error:
             raise Maybe(f"the write was sent, but group {group.gid} replied in another format: {error}") from error
-        if self.session is not None and reply.tick is not None:
-            self.session.seen(reply.tick)
-            self.session.recent_until = trio.current_time() + RECENT_S
-            if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
-                self._note_values(self.session, reply)
+        self.note(reply, trio.current_time())
         if reply.code is Code.SESSION_EXPIRED and self.session is not None:
             if self.uncertain:
                 raise Maybe("the session expired before the outcome of an earlier attempt was known")
-            self.header = self.session.renew(self.header)
+            self.header = self.session.renew(self)
             return None
         return reply
+
+    def note(self, reply: Reply, now: float) -> None:
+        """Keep what a reply says about the session."""
+        if self.session is not None and reply.tick is not None:
+            self.session.seen(reply.tick)
+            self.session.recent_until = now + RECENT_S
+            if reply.code is Code.OK and (self.session.values or type(self.command) is Transact):
+                self._note_values(self.session, reply)
 
     def _note_values(self, session: ShardSession, reply: Reply) -> None:
         """See `ShardSession.values`."""
@@ -306,5 +334,5 @@ class Write:
 
     def end(self) -> None:
         """No attempt follows."""
-        if self.session is not None:
-            self.session.end(self.header)
+        if self.session is not None and self.session.leave(self):
+            self.session.let_in()

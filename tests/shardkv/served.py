@@ -20,9 +20,10 @@ from shardkv.peer.server import Gate
 from shardkv.protocol import NEEDS, Code, Method
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
-from shardkv.raftlog.net.base import Request
+from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
+from shardkv.raftlog.net.tls import Certificate
 from shardkv.redis.server import RedisServer, clients_of
 from tests.shardkv.boxes import Box, install_empty
 
@@ -38,7 +39,10 @@ class Cluster:
     Redis' clients are answered at two ports: by the group's own server, and by one that must ask it over the network.
     `access` has the tokens that both accept."""
 
-    def __init__(self, shards: int = 1, limits: ServerLimits | None = None) -> None:
+    def __init__(
+        self, shards: int = 1, limits: ServerLimits | None = None, certificate: Certificate | None = None
+    ) -> None:
+        self._tls = {} if certificate is None else {"certificate": certificate, "encrypt": True}
         self._limits = limits
         self.queries = 0
         """How often the controller was asked."""
@@ -64,10 +68,7 @@ class Cluster:
             assert token is not None
             self.access = access = Access({token.verifier: Role.WRITE})
             self._token, self._scope = trio.lowlevel.current_trio_token(), nursery.cancel_scope
-            group = await nursery.start(
-                TcpServer(bytes(16), 1, 0, self._from_network, access=access, limits=self._limits).serve,
-                ("127.0.0.1", 0),
-            )
+            group = await nursery.start(self._server(1, self._from_network).serve, ("127.0.0.1", 0))
             names = (":".join(map(str, group)),)
             routing = encode_routing(Routing(ShardConfig(1, (1,) * self._shards, {1: names}), None, {1: names}))
 
@@ -76,7 +77,9 @@ class Cluster:
                     self.queries += 1
                     request.reply([Code.OK, *routing])
 
-            host, port = await nursery.start(TcpServer(bytes(16), 0, 0, route, access=access).serve, ("127.0.0.1", 0))
+            host, port = await nursery.start(
+                TcpServer(bytes(16), 0, 0, route, access=access, **self._tls).serve, ("127.0.0.1", 0)
+            )
             async with TcpRpcClient(token=token) as rpc:
                 self.redis: list[int] = []
                 self.redis_servers: list[RedisServer] = []
@@ -93,6 +96,9 @@ class Cluster:
                     self.redis.append((await nursery.start(redis.serve, ("127.0.0.1", 0)))[1])
                 started.set_result(f"{host}:{port}")
                 await trio.sleep_forever()
+
+    def _server(self, gid: int, requests: RequestSink) -> TcpServer:
+        return TcpServer(bytes(16), gid, 0, requests, access=self.access, limits=self._limits, **self._tls)
 
     def _from_network(self, requests: Sequence[Request]) -> None:
         self.last_token = requests[0].token

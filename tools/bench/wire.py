@@ -131,7 +131,7 @@ class _Line:
 class _Session:
     """One client: its request on the way, when that began, and its sessions per shard."""
 
-    __slots__ = ("began", "call", "client", "draw", "gid", "lane", "number", "request", "shard", "shards", "stamp")
+    __slots__ = ("began", "call", "client", "draw", "gid", "lane", "number", "request", "shard", "shards")
 
     def __init__(self, number: int, lane: int, client: int, draw: int) -> None:
         self.number = number
@@ -143,7 +143,6 @@ class _Session:
         self.request: list[Any] = []
         self.gid = 0
         self.shard = 0
-        self.stamp: Any = None
         self.shards: dict[int, ShardSession] = {}
 
 
@@ -253,7 +252,7 @@ class WireLoad:
         if code == Code.OK:
             if put:
                 shard = session.shards[session.shard]
-                shard.end(session.stamp)
+                shard.leave(session)
                 shard.seen(body[-1])
             if self._measuring:
                 (self._times.puts if put else self._times.gets).append(now - session.began)
@@ -344,8 +343,7 @@ class WireLoad:
         if shard is None:
             shard = session.shards[session.shard] = ShardSession(session.client)
         shard.open.clear()
-        session.stamp = shard.begin()
-        session.request[2][:4] = session.stamp
+        session.request[2][:4] = shard.begin(session)
 
     def _send(self, session: _Session) -> None:
         address = self._servers[session.gid][0]

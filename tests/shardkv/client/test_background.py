@@ -102,8 +102,9 @@ def test_where_a_cluster_is_may_be_said_in_three_ways(cluster: Cluster, tmp_path
 
 def test_an_error_shows_both_the_caller_and_what_failed(cluster: Cluster) -> None:
     with shardkv.connect_sync(cluster.address) as kv:
-        with pytest.raises(shardkv.NoKey) as found:
-            kv.delete("absent")
+        kv.put("k", b"v")
+        with pytest.raises(shardkv.VersionMismatch) as found:
+            kv.delete("k", version=2)
     names = [frame.name for frame in traceback.extract_tb(found.value.__traceback__)]
     assert names[0] == "test_an_error_shows_both_the_caller_and_what_failed" and names[-1] == "result_of"
 

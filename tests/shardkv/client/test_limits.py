@@ -145,7 +145,7 @@ def test_cancelled_writes_give_their_places_back_and_a_lock_goes_first() -> None
                 async with trio.open_nursery() as nursery:
                     for _ in range(3 * WINDOW):
                         nursery.start_soon(kv.put, "k", b"v")
-            assert (kv._session.of(0).open, kv._session.of(0)._entered) == (set(), 0)
+            assert (kv._session.of(0).open, kv._session.of(0)._entered) == ({}, 0)
         async with trio.open_nursery() as nursery:
             for _ in range(1000):
                 nursery.start_soon(kv.put, "k", b"v")

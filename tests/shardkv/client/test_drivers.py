@@ -1,0 +1,304 @@
+"""The first attempt of a call is made where the caller is. Whatever happens to it, the outcome is the same everywhere."""
+
+import asyncio
+import os
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import shardkv
+from shardkv import txn
+from shardkv.client import group_caller
+from shardkv.client.api import find_token
+from shardkv.client.session import WINDOW, ShardSession
+from shardkv.raftlog.net import tcp_shared
+from tests.raftlog.net.worlds import certificate
+from tests.shardkv.client.callers import Faulty, in_threads, on_asyncio, on_trio
+from tests.shardkv.served import LIMIT_S
+
+everywhere = pytest.mark.parametrize("connect", [on_trio, on_asyncio, in_threads])
+
+
+@pytest.fixture
+def cluster():
+    cluster = Faulty()
+    yield cluster
+    cluster.end()
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """No reply is late, however slow the machine is. A caller that nobody wakes ends the test."""
+    for name in ("FIRST_LATE_S", "SHORTEST_LATE_S"):
+        monkeypatch.setattr(group_caller, name, 2 * LIMIT_S)
+    monkeypatch.setattr("shardkv.client.session.RECENT_S", 2 * LIMIT_S)
+
+
+def ready(kv):
+    """After this the client knows the group, and has a connection and a session."""
+    assert kv.put("k", b"first") == 1
+    kv.in_loop = 0
+
+
+# --- the same everywhere ---------------------------------------------------------------------------------------------
+
+
+@everywhere
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encrypted, patient):
+    cluster = Faulty(certificate=certificate("server") if encrypted else None)
+    try:
+        with connect(cluster.address, token=replace(find_token(), encrypt=encrypted).text, ca="") as kv:
+            ready(kv)
+            assert kv.put("k", b"v", version=1) == 2 and kv.get("k") == (b"v", 2) and kv.ttl("k") is None
+            assert kv.txn(txn.get("k")).results == [(b"v", 2)] and kv.delete("k") == 2 and kv.get("k", None) is None
+            assert kv.in_loop == 0
+            large = Random(1).randbytes(1 << 20)
+            puts = [kv.start("put", f"large{number}", large) for number in range(6)]
+            assert all(put.result(LIMIT_S) for put in puts) and kv.get("large5").value == large
+            assert len(cluster.connections) == 1
+    finally:
+        cluster.end()
+
+
+@everywhere
+@pytest.mark.parametrize("fault", ["lose_reply", "lose_connection", "new_leader", "new_group"])
+@pytest.mark.parametrize("call", ["add", "get"])
+def test_the_loop_takes_over_after_a_fault_and_a_write_takes_effect_once(cluster, connect, fault, call):
+    with connect(cluster.address, deadline_s=LIMIT_S) as kv:
+        assert kv.add("n") == 1
+        cluster.asked.clear()
+        cluster.faults.append(getattr(cluster, fault)() if fault.startswith("new") else getattr(cluster, fault))
+        assert getattr(kv, call)("n") == (2 if call == "add" else (b"1", 1))
+        (_, first), *_, (server, last) = cluster.asked
+        assert first == last and server == (fault[4:] if fault.startswith("new") else "first")
+        assert kv.add("n") == (3 if call == "add" else 2)
+        assert kv.client._session.of(0).open == {}
+
+
+@everywhere
+def test_a_late_write_without_a_session_is_waited_for_and_not_sent_again(cluster, connect, monkeypatch):
+    monkeypatch.setattr("shardkv.client.session.ATTEMPT_S", LIMIT_S)
+    with connect(cluster.address, sessions=False, deadline_s=None) as kv:
+        ready(kv)
+        run, late = kv.client._run, threading.Event()
+        kv.client._run = lambda work: late.set() or run(work)
+        cluster.faults.append(cluster.held.put)
+        write = kv.start("put", "k", b"late")
+        assert late.wait(LIMIT_S)
+        cluster.answer(cluster.held.get(timeout=LIMIT_S))
+        assert write.result(LIMIT_S) == 2 and len(cluster.asked) == 2
+
+
+@everywhere
+def test_a_lost_connection_is_a_maybe_only_for_a_write_that_was_on_it(cluster, connect, monkeypatch):
+    monkeypatch.setattr(tcp_shared, "REST_S", LIMIT_S)
+    with connect(cluster.address, sessions=False) as kv:
+        for version in range(1, 9):
+            assert kv.put("k", b"v") == version
+        cluster.close_connections()
+        if connect is on_trio:  # its loop always watches the connection, but may not have run yet
+            kv.get("k")
+        assert kv.put("k", b"v") == 9
+        cluster.faults.append(cluster.lose_connection)
+        with pytest.raises(shardkv.Maybe):
+            kv.put("k", b"v")
+        assert kv.get("k").version == 10
+
+
+@everywhere
+@pytest.mark.parametrize("deadline_s", [0.01, 0.12])
+def test_at_the_deadline_a_write_is_unknown_and_a_read_has_failed(cluster, connect, deadline_s):
+    with connect(cluster.address) as kv:
+        ready(kv)
+        cluster.holding = True
+        with pytest.raises(shardkv.Maybe, match=f"no answer in {deadline_s} s"):
+            kv.put("k", b"v", deadline_s=deadline_s)
+        with pytest.raises(shardkv.Unavailable, match=f"no answer in {deadline_s} s"):
+            kv.get("k", deadline_s=deadline_s)
+        assert kv.client._session.of(0).open == {}
+
+
+@everywhere
+def test_closing_ends_a_first_attempt_with_maybe(cluster, connect, patient):
+    with connect(cluster.address, deadline_s=None) as kv:
+        ready(kv)
+        cluster.holding = True
+        writes = [kv.start("put", "k", b"v") for _ in range(3)]
+        for _ in writes:
+            cluster.held.get(timeout=LIMIT_S)
+    for write in writes:
+        with pytest.raises(shardkv.Maybe, match="closed"):
+            write.result(LIMIT_S)
+
+
+@everywhere
+def test_callers_and_the_loop_share_a_session_and_a_connection(cluster, connect, patient):
+    """More writes than the window has places, and large ones, which only the loop sends."""
+    with connect(cluster.address, deadline_s=None) as kv:
+        ready(kv)
+        calls = [kv.start("put", "k", bytes(20_000 if number % 10 == 9 else 1)) for number in range(4 * WINDOW)]
+        assert sorted(call.result(LIMIT_S) for call in calls) == list(range(2, 4 * WINDOW + 2))
+    headers = [args[:3] for _, args in cluster.asked if len(args) == 5]
+    assert len({client for client, _, _ in headers}) == len(cluster.connections) == 1
+    assert max(seq - acked for _, seq, acked in headers) < 2 * WINDOW
+
+
+@everywhere
+def test_replies_in_any_order_wake_their_callers(cluster, connect, patient):
+    with connect(cluster.address, deadline_s=None) as kv:
+        ready(kv)
+        cluster.holding = True
+        calls = [(kv.start("get", "k"), cluster.held.get(timeout=LIMIT_S)) for _ in range(5)]
+        cluster.holding = False
+        for number in (2, 0, 1, 4, 3):
+            cluster.answer(calls[number][1])
+            assert calls[number][0].result(LIMIT_S) == (b"first", 1)
+        assert kv.in_loop == 0
+
+
+def test_no_write_acknowledges_one_that_another_thread_is_just_beginning():
+    session, headers = ShardSession(1), []
+
+    def numbers():
+        session._numbers = iter([2])
+        headers.append(session.begin("second"))
+        yield 1
+
+    session._numbers = numbers()
+    headers.append(session.begin("first"))
+    assert [(header.seq, header.acked_below) for header in headers] == [(2, 1), (1, 1)] and session.next_seq == 3
+
+
+def test_the_pauses_of_a_client_add_little_to_a_short_election():
+    group, waited_s = group_caller.GroupCaller(None, 1, "abc", rng=Random(1)), 0.0
+    for failures in range(1, 100):
+        pause_s = group.pause(failures)
+        assert pause_s <= 0.01 + waited_s / 3
+        waited_s += pause_s
+    assert pause_s >= 0.1
+
+
+# --- asyncio ---------------------------------------------------------------------------------------------------------
+
+
+def with_asyncio(cluster, body):
+    async def main():
+        async with asyncio.timeout(LIMIT_S), shardkv.connect(cluster.address) as kv:
+            await kv.put("k", b"first")
+            await body(kv)
+
+    asyncio.run(main())
+
+
+def test_the_calls_of_one_turn_leave_together(cluster, patient, monkeypatch):
+    async def body(kv):
+        write, sizes = tcp_shared.Wire._write, []
+        monkeypatch.setattr(tcp_shared.Wire, "_write", lambda wire, some: sizes.append(len(some)) or write(wire, some))
+        await asyncio.gather(*(kv.get("k") for _ in range(64)))
+        assert sum(sizes) == 64 and len(sizes) <= 3
+
+    with_asyncio(cluster, body)
+
+
+def test_a_loop_that_was_blocked_past_the_deadline_still_takes_the_reply(cluster):
+    async def body(kv):
+        cluster.faults.append(cluster.held.put)
+        write = asyncio.create_task(kv.put("k", b"v", deadline_s=0.01))
+        await asyncio.sleep(0)
+        cluster.answer(cluster.held.get(timeout=LIMIT_S))
+        with shardkv.connect_sync(cluster.address) as other:
+            assert other.get("k").version == 2
+        threading.Event().wait(0.02)
+        assert await write == 2
+
+    with_asyncio(cluster, body)
+
+
+def test_the_background_reads_its_replies_while_the_loop_is_blocked(cluster, patient):
+    """That is how a lock is renewed."""
+
+    async def body(kv):
+        read = asyncio.create_task(kv.get("k"))
+        await asyncio.sleep(0)
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(asyncio.run, kv.put("k", b"from another loop")).result(LIMIT_S) == 2
+        assert await read == (b"first", 1)
+
+    with_asyncio(cluster, body)
+
+
+def test_a_loop_that_cannot_watch_sockets_leaves_the_calls_to_the_background(cluster, monkeypatch):
+    def add_reader(*args):
+        raise NotImplementedError
+
+    async def body(kv):
+        monkeypatch.setattr(asyncio.get_running_loop(), "add_reader", add_reader)
+        assert await kv.put("k", b"v") == 2 and await kv.get("k") == (b"v", 2)
+
+    with_asyncio(cluster, body)
+
+
+@everywhere
+def test_a_closed_client_leaves_no_file_open(cluster, connect):
+    counts = []
+    for _ in range(2):  # the first may start the background loop
+        with connect(cluster.address) as kv:
+            kv.get("k", None), kv.get("k", None)
+            cluster.close_connections()
+            kv.get("k", None), kv.get("k", None)
+        cluster.close_connections()
+        counts.append(len(list(Path("/dev/fd").iterdir())))
+    assert counts[0] == counts[1]
+
+
+# --- signals ---------------------------------------------------------------------------------------------------------
+
+
+def test_ctrl_c_while_a_frame_is_half_sent_ends_only_that_call(cluster, monkeypatch):
+    def half(wire, data):
+        monkeypatch.undo()
+        wire.socket.send(data[:7])
+        raise KeyboardInterrupt
+
+    with shardkv.connect_sync(cluster.address) as kv:
+        kv.put("k", b"first")
+        monkeypatch.setattr(tcp_shared.Wire, "_some_of", half)
+        with pytest.raises(KeyboardInterrupt):
+            kv.put("k", b"half")
+        assert kv.put("k", b"whole") == 2 and kv.opened()._session.of(0).open == {}
+
+
+def test_ctrl_c_while_a_thread_waits_keeps_the_connection(cluster, patient):
+    with shardkv.connect_sync(cluster.address, deadline_s=None) as kv:
+        kv.put("k", b"first")
+        wire, *_ = (wire for (_, gid), wire in kv.opened()._router.rpc.wires.items() if gid == 1)
+
+        def interrupt(request):
+            while not wire.reader:
+                os.sched_yield()
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+        cluster.faults.append(interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            kv.put("k", b"lost")
+        assert kv.put("k", b"v") == 2 and len(cluster.connections) == 1 and not wire.reader and not wire.guests
+
+
+def test_a_signal_handler_may_call_while_its_thread_is_in_the_connection(cluster, monkeypatch):
+    def interrupted(wire, data):
+        monkeypatch.setattr(tcp_shared.Wire, "_some_of", some_of)
+        assert kv.add("n") == 2
+        return some_of(wire, data)
+
+    some_of = tcp_shared.Wire._some_of
+    with shardkv.connect_sync(cluster.address) as kv:
+        kv.add("n")
+        monkeypatch.setattr(tcp_shared, "STUCK_S", 0.01)
+        monkeypatch.setattr(tcp_shared.Wire, "_some_of", interrupted)
+        assert kv.add("n") == 3
