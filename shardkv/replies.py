@@ -43,6 +43,7 @@ from shardkv.raftlog.codec import CodecError, array, loads, shown
 from shardkv.raftlog.types import FIRST_LEVEL
 
 _CODES = {int(code): code for code in Code}
+_OK = Code.OK  # Python 3.11 takes long to find the member of an enum
 _NUMBER_MAX = (1 << 64) - 1
 
 # --- every reply ------------------------------------------------------------------------------------------------------
@@ -362,6 +363,20 @@ def reads_of(reply: Reply) -> list[KeyRead | None]:
         else:
             break
     return reads
+
+
+def gets_of(count: int, reply: Reply) -> list[Versioned | Code | None]:
+    """The OK reply to a GET_MANY of `count` keys. None for a missing key; LATER or WRONG_GROUP for one that was not read."""
+    found: list[Versioned | Code | None] = []
+    for one in array(reply.fields[0], count):
+        code = code_in(array(one))
+        if code is _OK and len(one) == 3 and type(one[1]) is bytes and type(one[2]) is int:
+            found.append(Versioned(one[1], one[2]))
+        elif code in (Code.NO_KEY, Code.LATER, Code.WRONG_GROUP):
+            found.append(None if code is Code.NO_KEY else code)
+        else:
+            raise CodecError(f"not the reply for a key: {shown(one)}")
+    return found
 
 
 def has_values(reply: Reply) -> bool:

@@ -4,7 +4,7 @@ group_caller, controller_caller    calls to one group, until the deadline
 router                             which group serves a shard
 session, compare                   writes that take effect once
 in_flight                          how much may be on its way at a time
-scan, watch, lock                  scans, watches and locks
+many, scan, watch, lock            calls on many keys, scans, watches and locks
 first_attempt                      the usual case of a call, done where the caller is
 drivers, asyncio_driver            one request and its reply: on Trio, in a thread, on asyncio
 background                         a Trio loop for clients on asyncio and in threads

@@ -39,6 +39,7 @@ import trio
 
 from shardkv import txn
 from shardkv.arguments import NO_TTL, key_bytes, row_limit, ttl_ms, value_bytes, version_number
+from shardkv.client import many
 from shardkv.client.background import Background, Runner, loop, run_here
 from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.controller_caller import ControllerCaller
@@ -447,37 +448,32 @@ class Client:
     async def get_many(self, keys: Iterable[K], *, deadline_s: float | None = _DEFAULT) -> dict[K, Versioned | KvError]:
         """Read many keys. For each key, returns its value and version, or the `KvError` that `get` would raise.
 
-        Other clients may write between the reads. Each key has its own deadline, which starts when its request is
-        sent.
+        Other clients may write between the reads. Many keys share a request, and each request has its own deadline, which
+        starts when it is sent. If a group answers nothing for that long, its remaining keys get `Unavailable` at once.
         """
         if isinstance(keys, str | bytes):
             raise TypeError(f"get_many needs a list of keys, not the one key {keys!r:.60}")
-        wanted, limit = {key: key_bytes(key) for key in keys}, self._deadline(deadline_s)
-
-        async def one(key: K) -> Versioned | KvError:
-            in_flight = self._in_flight[self._router.owner(wanted[key])]
-            found = await in_flight.use(None, lambda: self._get(wanted[key], limit), limit)
-            if found is None:
-                return NoKey(f"no such key: {key!r}")
-            in_flight.learn_size(len(found.value))
-            return found
-
-        return await self._run(lambda: call_each(wanted, one))
+        wanted = {key: key_bytes(key) for key in keys}
+        return await self._run(partial(many.get_many, self, wanted, self._deadline(deadline_s)))
 
     async def put_many(
-        self, values: Mapping[K, bytes], *, deadline_s: float | None = _DEFAULT
+        self,
+        values: Mapping[K, bytes],
+        *,
+        ttl: float | timedelta | None = None,
+        check: bool = False,
+        deadline_s: float | None = _DEFAULT,
     ) -> dict[K, int | KvError]:
         """Store many values, each without a condition. For each key, returns its new version, or the `KvError` that
-        `put` would raise. The deadlines are as in `get_many`."""
-        commands = {key: Put(key_bytes(key), value_bytes(value), None) for key, value in values.items()}
-        limit = self._deadline(deadline_s)
+        `put` would raise. Some keys may be written and others not. `ttl` is as in `put`, and the deadlines are as in
+        `get_many`.
 
-        async def one(key: K) -> int:
-            command = commands[key]
-            in_flight = self._in_flight[self._router.owner(command.key)]
-            return await in_flight.use(len(command.value), lambda: self._write(command, limit), limit)
-
-        return await self._run(lambda: call_each(commands, one))
+        With `check=True` it returns only if all keys were written. Otherwise it raises `Unavailable` or `Refused` if none
+        was, and `Maybe` if some were or may have been.
+        """
+        lasts_ms = ttl_ms(ttl)
+        steps = {key: SetStep(key_bytes(key), value_bytes(value), lasts_ms) for key, value in values.items()}
+        return await self._run(partial(many.put_many, self, steps, self._deadline(deadline_s), check=check))
 
     def scan(
         self,

@@ -12,7 +12,7 @@ import trio
 from shardkv.errors import KvError, Maybe, Unavailable
 
 CALLS_AT_ONCE = 64
-"""How many calls of one `get_many` or `put_many` run at the same time."""
+"""How many requests of one `get_many` or `put_many` are on their way to a group at the same time."""
 BYTES_AT_ONCE = 4 << 20
 """How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group. A
 further call waits, and its deadline starts only when it is sent. The size of a value that is still to be read is
@@ -99,8 +99,10 @@ class InFlightBytes:
         self._expected = max(size, self._expected * 7 // 8)
 
 
-async def call_each(keys: Iterable[A], call: Callable[[A], Awaitable[T]]) -> dict[A, T | KvError]:
-    """Call `call` for every key, `CALLS_AT_ONCE` at a time. Returns the result or the `KvError` for each key, in
+async def call_each(
+    keys: Iterable[A], call: Callable[[A], Awaitable[T]], *, at_once: int = CALLS_AT_ONCE
+) -> dict[A, T | KvError]:
+    """Call `call` for every key, `at_once` at a time. Returns the result or the `KvError` for each key, in
     order. Any other error ends all calls, and is raised as it is."""
     found: dict[A, Any] = dict.fromkeys(keys)
     left = iter(list(found))
@@ -118,7 +120,7 @@ async def call_each(keys: Iterable[A], call: Callable[[A], Awaitable[T]]) -> dic
                 nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        for _ in range(min(len(found), CALLS_AT_ONCE)):
+        for _ in range(min(len(found), at_once)):
             nursery.start_soon(some)
     if failures:
         raise failures[0]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from shardkv.client.in_flight import call_each
 from shardkv.raftlog.machine import NotTaken, Operation, OperationOutcome, Unknown
 from shardkv.raftlog.rsm import REPEATS_BYTES, REPEATS_KEPT, Repeats
 from shardkv.raftlog.state import RaftConfig
@@ -20,7 +21,7 @@ def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
         cluster = SimCluster(world, shards=2, config=RaftConfig(append_bytes_max=1, effects_bytes_max=1))
         await cluster._set_up(cluster._controller().controller)
         kv = cluster.client(own_controller=True)
-        found = await kv.put_many({f"k{number}": b"v" for number in range(60)}, deadline_s=60)
+        found = await call_each(range(60), lambda number: kv.put(f"k{number}", b"v", deadline_s=60))
         assert list(found.values()) == [1] * 60
 
     simulate(body, disk=DiskConditions(commit_s=(0.15, 0.2)))

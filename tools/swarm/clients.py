@@ -186,6 +186,10 @@ class SwarmClient:
         if self.shape.scans and self.rng.random() < 0.06:
             await self.scan()
             return
+        if self.shape.many and self.rng.random() < 0.2:
+            keys = [key_name(number) for number in range(self.shape.keys) if self.rng.random() < 0.8]
+            await (self.get_many(keys) if what < 0.5 else self.put_many(keys))
+            return
         version = None if self.rng.random() < 0.5 else self._seen.get(key, 0)
         if what < 0.45:
             await self.get(key)
@@ -209,6 +213,37 @@ class SwarmClient:
         self._seen[key] = version
         self._end(number, "ok", value=value, version=version)
         return True
+
+    async def get_many(self, keys: Sequence[bytes]) -> None:
+        """In the history each key counts as a get that took as long as the whole call."""
+        numbers = {key: self.history.begin(self.name, "get", key, trio.current_time()) for key in keys}
+        for key, found in (await self.client.get_many(keys, deadline_s=self.shape.deadline_s)).items():
+            if isinstance(found, NoKey):
+                self._seen[key] = 0
+                self._end(numbers[key], "no key")
+            elif isinstance(found, Unavailable):
+                self._end(numbers[key], "failed")
+            elif isinstance(found, KvError):
+                raise found
+            else:
+                self._seen[key] = found.version
+                self._end(numbers[key], "ok", value=found.value, version=found.version)
+
+    async def put_many(self, keys: Sequence[bytes]) -> None:
+        """In the history each key counts as a put that took as long as the whole call."""
+        values = {key: value_of(self.shape, f"{self.name}/{key.decode()}", self.ops) for key in keys}
+        now = trio.current_time()
+        numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
+        for key, found in (await self.client.put_many(values, deadline_s=self.shape.deadline_s)).items():
+            if isinstance(found, Maybe):
+                self._end(numbers[key], "maybe")
+            elif isinstance(found, Unavailable | Refused):
+                self._end(numbers[key], "failed")
+            elif isinstance(found, KvError):
+                raise found
+            else:
+                self._seen[key] = found
+                self._end(numbers[key], "ok", version=found)
 
     async def scan(self) -> None:
         """Scan all keys. In the history each key counts as a get that took as long as the scan."""

@@ -16,7 +16,7 @@ from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State, scope_of
-from shardkv.protocol import Code, Delete, Expire, Freeze, Install, InstallChunk, Put, Transact, decode_command
+from shardkv.protocol import Code, Delete, Expire, Freeze, Install, InstallChunk, Put, SetStep, Transact, decode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
@@ -140,13 +140,22 @@ class WatchedMachine(GroupMachine):
             body = loads(reply)
             if body[0] == Code.OK:
                 self._ledger.wrote(self._gid, position, found.key, found.value, body[1])
-        elif not isinstance(found, Delete | Transact | Expire):
+        elif isinstance(found, Transact):
+            self._note_batch(position, found, loads(reply))
+        elif not isinstance(found, Delete | Expire):
             if isinstance(found, Freeze | Install) and loads(reply)[0] == Code.OK:
                 self._ledger.handed_over(self._gid, found.shard, found.num, at.level)
             self._ledger.applied(self._gid, position, self._replica, lambda: served_by(self, txn))
             if self._ledger.wrong_pages and isinstance(found, InstallChunk):
                 self._ledger.copies.add((self._gid, scope_of(found.shard, self.record(txn, found.shard))))
         return reply
+
+    def _note_batch(self, at: LogId, command: Transact, body: list[Any]) -> None:
+        """Record the puts of a transaction from `put_many`. Only the keys of the history, "k...", never get a value twice."""
+        puts = [step for step in command.steps if isinstance(step, SetStep) and step.key.startswith(b"k")]
+        if body[0] == Code.OK and not command.checks and len(command.steps) == len(puts):
+            for step, version in zip(puts, body[1][1:], strict=True):
+                self._ledger.wrote(self._gid, at, step.key, step.value, version)
 
     def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
         """See `GroupMachine.read_shard` and `Ledger.wrong_pages`."""

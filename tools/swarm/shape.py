@@ -58,6 +58,8 @@ class Shape:
     """Whether clients without sessions repeat conditional writes. That is safe if nobody deletes keys."""
     deletes: bool
     scans: bool
+    many: bool
+    """Whether clients also use `get_many` and `put_many`."""
     recipes: bool
     """Whether there are clients that use counters, transactions, expiry, watches and locks."""
     value_bytes: int
@@ -142,6 +144,7 @@ def features(shape: Shape) -> list[str]:
         "deletes": shape.deletes,
         "shards that move": shape.groups > 1 and shape.changers > 0,
         "scans": shape.scans,
+        "calls on many keys": shape.many,
         "counters, transactions, expiry, watches and locks": shape.recipes,
         "thousands of unrelated writes": shape.floods,
         "large values": shape.value_bytes > 0,
@@ -206,6 +209,7 @@ def draw(seed: int) -> Shape:
         think_s=of("think time").choice((0.02, 0.1, 0.2)),
         deadline_s=max(of("deadline").choice((0.5, 2.0, 5.0)), 4 * disk.commit_s[1]),
         scans=of("scans").random() < 0.4,
+        many=of("many keys").random() < 0.25,
         recipes=of("recipes").random() < 0.35,
         value_bytes=value_bytes,
         rows=rows,

@@ -61,7 +61,7 @@ def test_a_server_that_tells_no_tick_is_asked_once_and_takes_writes(refusal: Cod
         methods: list[int] = []
         world._host("older").serve(0, answer)
         kv = client_of(world, "client", ["older"])
-        assert await kv.put_many({"a": b"", "b": b""}) == {"a": 7, "b": 7}
+        assert await call_each("ab", lambda key: kv.put(key, b"")) == {"a": 7, "b": 7}
         assert methods == [Method.TICK, Method.WRITE, Method.WRITE]
 
     simulate(body)

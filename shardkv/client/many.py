@@ -1,0 +1,320 @@
+"""`get_many` and `put_many`: many keys in one request, and a result or an error for each.
+
+The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of puts is a transaction in one
+shard, so it takes effect once, like any write. Peers of all levels know both. A batch of one key is a plain get or put.
+
+Each group has its own tasks, so a silent one holds up no other.
+
+**The rules**:
+
+* A key gets the error that it would get alone. So a batch that is refused, which had no effect, is sent again in parts.
+* Each request has the whole deadline. If a shard or a group answers nothing for that long, its remaining keys are not sent.
+  Otherwise a large call to a cluster that is down would wait for one deadline after another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import zip_longest
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+import trio
+
+from shardkv.client.in_flight import InFlightBytes, call_each
+from shardkv.client.router import Router
+from shardkv.client.session import read_result
+from shardkv.config import shard_of
+from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
+from shardkv.protocol import Code, KeyCommand, Method, Put, SetStep, Transact
+from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+PUT_KEYS, PUT_BYTES = 256, 128 << 10
+"""The most keys, and bytes of keys and values, in a batch of puts. A peer does nothing else while it applies one."""
+GET_KEYS = 500
+"""The most keys in a batch of gets."""
+KEY_BYTES = 1 << 10
+"""What each key counts in `InFlightBytes`, beside its value. So a group has at most a few thousand to work on, and a request
+does not spend its deadline behind the others."""
+PARTS = 16
+"""Into how many parts a refused batch is divided."""
+SLICE_KEYS = 4096
+"""After so many keys were sorted into batches, other calls may run."""
+
+
+class Sender(Protocol):
+    """What these calls use of a `Client`."""
+
+    _router: Router
+    _in_flight: defaultdict[int, InFlightBytes]
+
+    async def _shards(self, deadline_s: Any) -> int: ...
+
+    async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None: ...
+
+    async def _read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Reply: ...
+
+    def _write(self, command: KeyCommand, deadline_s: Any) -> Awaitable[int]: ...
+
+    async def _transact(self, command: Transact, deadline_s: Any) -> TxnOutcome: ...
+
+
+# --- the calls -------------------------------------------------------------------------------------------------------
+
+
+async def get_many(client: Sender, keys: Mapping[K, bytes], limit: float | None) -> dict[K, Versioned | KvError]:
+    """`keys` has the bytes of each key. See `Client.get_many`."""
+    found = await _Gets(client, limit).run(list(dict.fromkeys(keys.values())))
+    return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
+
+
+async def put_many(
+    client: Sender, steps: Mapping[K, SetStep], limit: float | None, *, check: bool
+) -> dict[K, int | KvError]:
+    """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
+    puts = _Puts(client, limit)
+    found: dict[K, Any] = dict.fromkeys(steps)
+    while steps:
+        puts.steps, later = {}, {}
+        for key, step in steps.items():
+            if step.key in puts.steps:
+                later[key] = step
+            else:
+                puts.steps[step.key] = step
+        versions = await puts.run(list(puts.steps))
+        found.update({key: versions[step.key] for key, step in steps.items()})
+        steps = later
+    if check:
+        _raise_failure(found)
+    return found
+
+
+def _raise_failure(found: Mapping[K, int | KvError]) -> None:
+    """`Unavailable` and `Refused` say that nothing was written, so they are raised only if that is true of all keys."""
+    failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
+    if not failed:
+        return
+    key, error = next(iter(failed.items()))
+    written, unknown = len(found) - len(failed), sum(isinstance(one, Maybe) for one in failed.values())
+    if not written and not unknown:
+        raise error
+    counts = f"{written} were written, {unknown} may have been, and {len(failed) - unknown} were not"
+    raise Maybe(f"of {len(found)} keys, {counts}; {key!r:.60}: {error}") from error
+
+
+# --- batches ---------------------------------------------------------------------------------------------------------
+
+
+class _Batch(NamedTuple):
+    """Keys for the group that serves `shard`. With `moved`, the last group that was asked did not."""
+
+    shard: int
+    keys: list[bytes]
+    moved: bool = False
+
+
+class _Silence:
+    """Which shards, or which groups, have answered nothing for the length of a deadline."""
+
+    def __init__(self) -> None:
+        self.answers: Counter[int] = Counter()
+        self.why: dict[int, str] = {}
+
+    def answered(self, who: int) -> None:
+        """It has answered a request."""
+        self.answers[who] += 1
+        self.why.pop(who, None)
+
+
+class _Batches(Generic[T]):
+    """One call. The subclasses say how batches are made and sent."""
+
+    def __init__(self, client: Sender, limit: float | None) -> None:
+        self._client = client
+        self._limit = limit
+        self._owner = client._router.owner
+        self._found: dict[bytes, T | KvError] = {}
+        self._shard_count = 0
+        self._shards, self._groups = _Silence(), _Silence()
+
+    def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
+        """The batches for the keys of one group."""
+        raise NotImplementedError
+
+    def _size(self, batch: _Batch) -> int | None:
+        """For `InFlightBytes`."""
+        raise NotImplementedError
+
+    async def _send(self, batch: _Batch) -> list[_Batch]:
+        """Store the results of at least one key in `_found`, and return the other keys. Raises `KvError`."""
+        raise NotImplementedError
+
+    async def run(self, keys: Sequence[bytes]) -> Mapping[bytes, T | KvError]:
+        """The result of each key. No key may come twice."""
+        try:
+            if keys and not self._shard_count:
+                self._shard_count = await self._client._shards(self._limit)
+        except KvError as error:
+            return dict.fromkeys(keys, error)
+        by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
+        for first in range(0, len(keys), SLICE_KEYS):
+            if first:
+                await trio.lowlevel.checkpoint()
+            for key in keys[first : first + SLICE_KEYS]:
+                by_shard[shard_of(key, self._shard_count)].append(key)
+        groups: defaultdict[int, dict[int, list[bytes]]] = defaultdict(dict)
+        for shard, some in by_shard.items():
+            groups[self._owner(shard)][shard] = some
+        await call_each(groups, lambda gid: self._finish(self._divide(groups[gid])), at_once=len(groups))
+        return self._found
+
+    async def _finish(self, batches: list[_Batch]) -> None:
+        left: list[_Batch] = []
+
+        async def one(number: int) -> None:
+            batch = batches[number]
+            try:
+                left.extend(await self._in_turn(batch))
+            except KvError as error:
+                left.extend(self._failed(batch, error))
+
+        while batches:
+            await call_each(range(len(batches)), one)
+            batches, left = left, []
+
+    async def _in_turn(self, batch: _Batch) -> list[_Batch]:
+        in_flight, has_turn = self._client._in_flight[self._owner(batch.shard)], False
+
+        def send() -> Awaitable[list[_Batch]]:
+            nonlocal has_turn
+            has_turn = True
+            self._check_silence(batch.shard)
+            return self._timed(batch)
+
+        self._check_silence(batch.shard)
+        try:
+            return await in_flight.use(self._size(batch), send, self._limit)
+        except Unavailable as error:
+            if not has_turn:  # no request to this group has ended, also none of other calls
+                self._groups.why[self._owner(batch.shard)] = str(error)
+            raise
+
+    def _check_silence(self, shard: int) -> None:
+        if why := self._shards.why.get(shard) or self._groups.why.get(self._owner(shard)):
+            raise Unavailable(f"not sent, because an earlier request of this call failed: {why}")
+
+    async def _timed(self, batch: _Batch) -> list[_Batch]:
+        """Send, and note whether the shard and its group answer."""
+        shard, shards, groups, gid = batch.shard, self._shards, self._groups, self._owner(batch.shard)
+        began, of_shard, of_group = trio.current_time(), shards.answers[shard], groups.answers[gid]
+        try:
+            left = await self._send(batch)
+        except (Unavailable, Maybe) as error:
+            late = self._limit is not None and trio.current_time() >= began + self._limit
+            # Further requests to a silent shard say nothing about its group: they may have been the only ones.
+            if late and shards.answers[shard] == of_shard and shard not in shards.why:
+                shards.why[shard] = str(error)
+                if self._owner(shard) == gid and groups.answers[gid] == of_group:
+                    groups.why[gid] = str(error)
+            raise
+        shards.answered(shard)
+        groups.answered(self._owner(shard))
+        return left
+
+    def _failed(self, batch: _Batch, error: KvError) -> list[_Batch]:
+        """Give the error to the keys that it is about, and return the others."""
+        if isinstance(error, Refused) and len(batch.keys) > 1:
+            return self._parts(batch.keys, -(-len(batch.keys) // PARTS))
+        self._found.update(dict.fromkeys(batch.keys, error))
+        return []
+
+    def _parts(self, keys: list[bytes], size: int) -> list[_Batch]:
+        return [
+            _Batch(shard_of(keys[first], self._shard_count), keys[first : first + size])
+            for first in range(0, len(keys), size)
+        ]
+
+
+class _Puts(_Batches[int]):
+    """The batches of `put_many`."""
+
+    steps: dict[bytes, SetStep]
+    """By key."""
+
+    def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
+        """The shards take turns, so that one that is moving does not take all places."""
+        turns = zip_longest(*(self._of_shard(shard, keys) for shard, keys in by_shard.items()))
+        return [batch for turn in turns for batch in turn if batch is not None]
+
+    def _of_shard(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
+        first = size = 0
+        for number, key in enumerate(keys):
+            more = len(key) + len(self.steps[key].value)
+            if number > first and (number - first == PUT_KEYS or size + more > PUT_BYTES):
+                yield _Batch(shard, keys[first:number])
+                first, size = number, 0
+            size += more
+        yield _Batch(shard, keys[first:])
+
+    def _size(self, batch: _Batch) -> int:
+        return sum([max(len(self.steps[key].value), KEY_BYTES) for key in batch.keys])
+
+    async def _send(self, batch: _Batch) -> list[_Batch]:
+        steps = tuple([self.steps[key] for key in batch.keys])
+        key, value, ttl_ms = steps[0]
+        if len(steps) == 1 and ttl_ms is None:
+            self._found[key] = await self._client._write(Put(key, value), self._limit)
+        else:
+            done = await self._client._transact(Transact((), steps), self._limit)
+            self._found.update(zip(batch.keys, map(as_number, done.results), strict=True))
+        return []
+
+
+class _Gets(_Batches[Versioned | None]):
+    """The batches of `get_many`. A missing key has the result None."""
+
+    def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
+        return self._parts([key for keys in by_shard.values() for key in keys], GET_KEYS)
+
+    def _size(self, batch: _Batch) -> None:
+        return None
+
+    async def _send(self, batch: _Batch) -> list[_Batch]:
+        shard, keys, moved = batch
+        in_flight = self._client._in_flight[self._owner(shard)]
+        if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
+            found = self._found[keys[0]] = await self._client._get(keys[0], self._limit)
+            if found is not None:
+                in_flight.learn_size(len(found.value))
+            return self._parts(keys[1:], GET_KEYS)
+        reply = await self._client._read(Method.GET_MANY, [keys], shard, self._limit)
+        later, elsewhere, size = [], [], 0
+        for key, result in zip(keys, read_result(reply, partial(gets_of, len(keys))), strict=True):
+            if not isinstance(result, Code):
+                self._found[key] = result
+                size += KEY_BYTES if result is None else max(len(result.value), KEY_BYTES)
+            elif result is Code.LATER and key is not keys[0]:
+                later.append(key)
+            else:
+                elsewhere.append(key)
+        in_flight.learn_size(size)
+        return [*self._parts(later, len(keys) - len(later)), *self._by_shard(elsewhere)]
+
+    def _failed(self, batch: _Batch, error: KvError) -> list[_Batch]:
+        """Meanwhile the client may have learned that some of the shards are not in the silent group."""
+        if isinstance(error, Refused):
+            return super()._failed(batch, error)
+        gid, left = self._owner(batch.shard), []
+        for part in self._by_shard(batch.keys):
+            left += super()._failed(part, error) if self._owner(part.shard) == gid else [part]
+        return left
+
+    def _by_shard(self, keys: list[bytes]) -> list[_Batch]:
+        by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
+        for key in keys:
+            by_shard[shard_of(key, self._shard_count)].append(key)
+        return [_Batch(shard, some, moved=True) for shard, some in by_shard.items()]
