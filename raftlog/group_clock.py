@@ -131,7 +131,7 @@ class GroupClock:
         self._from_a_leader = True
 
     def time_ms(self) -> int:
-        """The present time. Only for the leader."""
+        """The present time. Only for the leader. Any thread may ask: each one goes on from a time that was true."""
         time_ms, at = self._known
         now = self._clock()
         time_ms += (now - at) * 1000
@@ -151,6 +151,16 @@ class GroupClock:
 
     def to_store(self, slack: Slack) -> StoredTime | None:
         """What the caller must store now. None if what is stored is good enough, or if the time is not known."""
+        if (found := self.due(slack)) is not None:
+            self.has_stored(found)
+        return found
+
+    def has_stored(self, stored: StoredTime) -> None:
+        """What `due` has returned is stored."""
+        self._stored = stored
+
+    def due(self, slack: Slack) -> StoredTime | None:
+        """As `to_store`, for a caller whose commit may not happen."""
         time_ms, wall_ms, stored = self.followed_ms(), self._wall_ms(), self._stored
         if not time_ms:
             return None
@@ -163,5 +173,4 @@ class GroupClock:
             age_ms = time_ms - stored.time_ms
             if age_ms <= slack.age_ms and abs(wall_ms - stored.wall_ms - age_ms) <= slack.moved_ms:
                 return None
-        self._stored = StoredTime(time_ms, max(wall_ms, 0))
-        return self._stored
+        return StoredTime(time_ms, max(wall_ms, 0))

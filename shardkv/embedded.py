@@ -1,13 +1,15 @@
 """A store in a folder, in the caller's own process: `open` on Trio and asyncio, `open_sync` in scripts and threads.
 
-It has the calls of `connect` and `connect_sync`, and needs no server and no port. It is a kvsrv (`shardkv.peer.kvsrv`) that
-the client calls directly, so the folder looks like that of a kvsrv:
+It has the calls of `connect` and `connect_sync`, and needs no server and no port. It is a kvsrv that the client calls
+directly (`shardkv.peer.kvsrv_direct`), so the folder looks like that of a kvsrv:
 
     FOLDER/state/    the database
 
 **The guarantees**:
 
 * When a write returns, it is on the disk. After a crash or a power cut, everything is there that was acknowledged.
+* `open` never lets the caller's event loop wait for a commit. With `open_sync`, a write that has none before it is
+  committed in the caller's thread. Writes that wait share a commit.
 * Only one process at a time has the folder. Others are told which one.
 * If a commit fails, nobody knows whether it is on the disk. The writes that wait for it raise `Maybe`, and every later
   call raises `Refused`. Open the folder again: its last commit then says what was stored.
@@ -29,22 +31,22 @@ import trio
 
 from shardkv.client.api import DEADLINE_S, Client, SyncClient, in_use, make_group_client
 from shardkv.client.opening import only_async_with
-from shardkv.client.session import get_result
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
-from shardkv.machine.kv_machine import DUE, KvMachine, kvsrv_tables
+from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.peer.disk import STATE_STALL_S, open_shrunk, watch_disk
-from shardkv.peer.kvsrv import KvServer
+from shardkv.peer.kvsrv import time_at_start
+from shardkv.peer.kvsrv_direct import DirectKvServer
 from shardkv.peer.server import GroupServer
 from shardkv.places import MANIFEST_FILE
-from shardkv.protocol import MAX_REASON_CHARS, Code, Method, error
+from shardkv.protocol import MAX_REASON_CHARS, Code, KeyCommand, Method, error
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.raftlog.storage import format_of, mark_level
-from shardkv.replies import OK_FIELDS, Versioned, decode_reply
+from shardkv.replies import Reply, Versioned, decode_reply
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.store.writer import CLOSE_S, ThreadWriter
+from shardkv.store.writer import CLOSE_S
 from shardkv.user_files import user_path
 
 # --- the folder ------------------------------------------------------------------------------------------------------
@@ -108,6 +110,7 @@ def _open_now(folder: Path) -> LmdbEngine:
     try:
         with engine.read() as view:
             KvMachine().alarm(view)  # a server cannot start if these records are damaged
+            time_at_start(KvMachine(), view, 0)
             stamp = read_stamp(view, str(folder / STATE))
         if stamp.version < format_of(_LEVEL):
             with engine.write() as txn:
@@ -180,10 +183,11 @@ class FolderServer:
         """Raises what `open_folder` raises."""
         self._process = os.getpid()
         self._engine = await trio.to_thread.run_sync(_open_now, self._folder)
-        machine = self._machine = _Machine()
-        self._writer = ThreadWriter(self._engine, self._end, name="shardkv folder")
-        self._store = KvServer(machine, self._writer, _wall_ms, _LEVEL)
+        machine = _Machine()
+        self._store = DirectKvServer(machine, self._engine, _wall_ms, _LEVEL, self._end, self._calls)
+        self._writer = self._store.writer
         self._server = GroupServer(self._store, machine, lambda peer: None)
+        self._store.watchers = self._server.watchers
         self._manager = trio.open_nursery()
         self._nursery = await self._manager.__aenter__()
         self._nursery.start_soon(self._run)
@@ -208,7 +212,7 @@ class FolderServer:
         finally:  # it raises `Cancelled` if the caller is cancelled
             if self._process == os.getpid():
                 self._writer.close()
-                self._engine.close()
+                self._writer.engine.close()
 
     async def _run(self) -> None:
         """What a kvsrv does beside its requests."""
@@ -285,18 +289,24 @@ class FolderServer:
     # --- for callers in other threads --------------------------------------------------------------------------------
 
     def look(self, key: bytes) -> Versioned | Literal[False] | None:
-        """The last committed value of a key, None if it is missing. To ask the loop's thread would take ten times as
-        long. False if the caller must do so, because the key has to expire first."""
-        self._check()
-        now_ms = self._store.time_for_reads_ms()
+        """See `DirectKvServer.look`. To ask the loop's thread would take ten times as long."""
+        found = self._store.look(key)
+        if found is False:
+            self._check()
+        return found
+
+    def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
+        """See `DirectKvServer.write`. It waits for the disk, also beyond the deadline. Raises `Maybe`."""
+        if deadline_s is not None and not deadline_s > 0:
+            return None
         try:
-            with self._engine.read() as txn:
-                found = self._machine.read(txn, Method.GET, [key], now_ms)
-        except StoreError as problem:
-            raise Refused(str(problem)) from problem
-        if found is DUE:
-            return False
-        return get_result(decode_reply(found, OK_FIELDS[Method.GET]))
+            reply = self._store.write(command)
+        except StoreError as failure:
+            raise Maybe(f"{failure}; open the folder again") from failure
+        if reply is None:
+            return None
+        self.requests_sent += 1
+        return decode_reply(reply, 1)
 
 
 # --- to open it ------------------------------------------------------------------------------------------------------
@@ -315,6 +325,12 @@ def _unopened(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Cli
     client = make_group_client(server, (str(folder),), SystemRandom(), deadline_s=deadline_s, sessions=False)
     if not trio.lowlevel.in_trio_run():  # on Trio each call lets other tasks run
         client.look = server.look
+    return server, client
+
+
+def _unopened_sync(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Client]:
+    server, client = _unopened(folder, deadline_s)
+    client.look, client._direct = server.look, server.write
     return server, client
 
 
@@ -339,7 +355,10 @@ def open_sync(folder: str | os.PathLike[str], *, deadline_s: float | None = DEAD
     call `close` at the end. See `open`.
 
     The folder is opened by the first call, and belongs to the process that makes it. So a web server may call
-    `open_sync` before it forks one worker. Several workers need a cluster."""
+    `open_sync` before it forks one worker. Several workers need a cluster.
+
+    A write is usually committed in the caller's thread. If the disk hangs, it outlasts its deadline, and Ctrl-C takes
+    effect only when the disk has answered."""
     path = _place(folder)
     check_place(path)
-    return SyncClient(partial(_unopened, path, deadline_s))
+    return SyncClient(partial(_unopened_sync, path, deadline_s))

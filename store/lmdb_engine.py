@@ -373,6 +373,18 @@ class LmdbEngine:
         except lmdb.Error as error:
             raise StoreError(f"{self.path}: {error}") from error
 
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """`ReadTxn.get` in a transaction of its own, at a third of the cost of `read`. Only for an engine that may write."""
+        if self._over or self._pid != os.getpid():
+            self._check()
+        try:
+            with self._env.begin() as txn:
+                record = txn.get(key, None, self._dbs[table])
+        except (lmdb.Error, KeyError) as error:
+            self._check()
+            raise StoreError(f"{self.path}: table {table!r}: {error}") from error
+        return None if record is None else open_record(table, key, record)
+
     @contextmanager
     def write(self) -> Iterator[WriteTxn]:
         """See `Engine.write`."""
@@ -410,13 +422,19 @@ class LmdbEngine:
     def _lengthen(self) -> None:
         """Extend the file to its full length (see `shardkv.store.data_file`). The new part is a hole in the file and
         takes no space. If this fails, only the next start takes longer."""
-        needed = (self._env.info()["last_pgno"] + 1) * self._page_size_bytes
-        if needed > self._size_bytes:
-            with suppress(OSError):
-                file = self.path / DATA_FILE
-                if file.stat().st_size < needed:
-                    os.truncate(file, needed)
+        with suppress(OSError):
+            if needed := self._missing_length():
+                os.truncate(self.path / DATA_FILE, needed)
                 self._size_bytes = needed
+
+    def _missing_length(self) -> int:
+        """The full length of the file if it is shorter, otherwise 0. Raises `OSError`."""
+        needed: int = (self._env.info()["last_pgno"] + 1) * self._page_size_bytes
+        if needed > self._size_bytes:
+            if (self.path / DATA_FILE).stat().st_size < needed:
+                return needed
+            self._size_bytes = needed
+        return 0
 
     def info(self) -> EngineInfo:
         """See `Engine.info`. Pages of tables that are not open here count as free."""

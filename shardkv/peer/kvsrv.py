@@ -1,8 +1,8 @@
 """kvsrv: a single server that stores its state in one LMDB database, without Raft and without a log (MIT 6.5840 lab
 2).
 
-`shardkv.open` uses it inside the caller's process. A cluster can use one to keep its configuration:
-`shardkv.peer.kvsrv_replica` does that.
+`shardkv.open` uses it inside the caller's process (`shardkv.peer.kvsrv_direct`). A cluster can use one to keep its
+configuration: `shardkv.peer.kvsrv_replica` does that.
 
 **The rule**: a client gets the reply to a write only after the commit. Operations that wait at the same time share a
 commit. Reads see the last commit.
@@ -146,10 +146,6 @@ class KvServer:
         """See `ReplicatedStateMachine.time_ms`."""
         return self._clock.time_ms()
 
-    def time_for_reads_ms(self) -> int:
-        """The time, or 0 if no key waits to expire. Any thread may ask."""
-        return 0 if self._alarm is None else self._clock.followed_ms()
-
     def _to_store(self, slack: Slack) -> StoredTime | None:
         return self._clock.to_store(slack) if self._level > FIRST_LEVEL else None
 
@@ -192,6 +188,11 @@ class KvServer:
                     await trio.sleep(0.1)
                 await answered.wait()
 
+    def _set_alarm(self, alarm: Alarm | None) -> None:
+        self._alarm = alarm
+        self._alarm_set.set()
+        self._alarm_set = trio.Event()
+
     async def role_change(self) -> None:
         """Never returns: the role does not change."""
         await trio.sleep_forever()
@@ -222,8 +223,8 @@ class KvServer:
     def _next(self) -> None:
         if self._committing or not self._queue:
             return
-        batch = self._batch()
         self._committing = True
+        batch = self._batch()
         self._count += 1
         at = AppliedAt(LogId(0, self._count), self.time_ms(), self._level)  # without a log, it is only a counter
         stored = self._to_store(WITH_A_COMMIT)
@@ -238,11 +239,10 @@ class KvServer:
             return replies, self.machine.alarm(txn)
 
         def committed(found: tuple[list[bytes], Alarm | None]) -> None:
-            self._committing = False
             self.machine.watchers = watchers
-            replies, self._alarm = found
-            self._alarm_set.set()
-            self._alarm_set = trio.Event()
+            replies, alarm = found
+            self._set_alarm(alarm)
+            self._committing = False  # last: from now on, other threads may commit (`shardkv.peer.kvsrv_direct`)
             for (_, done), reply in zip(batch, replies, strict=True):
                 done(Applied(reply, at.position))
             if isinstance(watchers, Watchers):

@@ -1,0 +1,171 @@
+"""A kvsrv that the threads of its own process read and write themselves, without its event loop (`shardkv.open_sync`).
+
+**The rule**: a thread commits only its own write, and only while no other write waits. So Ctrl-C in one thread never
+touches the write of another. In every other case the caller must send an ordinary request. Those requests share their
+commits, have deadlines, and get the replies for a full disk or a damaged record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sized
+from contextlib import suppress
+from struct import Struct
+from typing import Any, Literal, cast
+
+import trio
+
+from shardkv.machine import reasons, versioned
+from shardkv.machine.kv_machine import DUE, KvMachine
+from shardkv.machine.shards import State, scope_of
+from shardkv.machine.watches import RecentKeys, Watchers
+from shardkv.peer.kvsrv import WRITE, KvServer
+from shardkv.protocol import (
+    COMMAND_BYTES_MAX,
+    Code,
+    Expire,
+    KeyCommand,
+    Method,
+    Transact,
+    decode_command,
+    encode_command,
+    level_of,
+)
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.group_clock import WITH_A_COMMIT
+from shardkv.raftlog.machine import Alarm
+from shardkv.raftlog.storage import write_clock
+from shardkv.replies import Versioned
+from shardkv.store.engine import StoreError, WriteTxn
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.turns import IN_C, SharedEngine
+from shardkv.store.writer import CLOSE_S, ThreadWriter
+
+_EXPIRE = encode_command(Expire())
+_version_in = Struct(">Q").unpack_from
+_new = tuple.__new__  # `Versioned(...)` is a call of Python code
+
+_Changes = list[tuple[int, bytes]]
+
+
+class DirectKvServer(KvServer):
+    """A `KvServer` with its own writer. `look` and `write` are for any thread but that of the event loop."""
+
+    def __init__(
+        self,
+        machine: KvMachine,
+        engine: LmdbEngine,
+        wall_ms: Callable[[], int],
+        level: int,
+        on_fatal: Callable[[BaseException], Any],
+        requests: Sized,
+    ) -> None:
+        """`on_fatal` as for `ThreadWriter`. `requests` are those without a reply. While there is none, nobody watches."""
+        self._engine = engine
+        self._shared = SharedEngine(engine, CLOSE_S)
+        self._on_fatal = on_fatal
+        self._requests = requests
+        self._loop = trio.lowlevel.current_trio_token()
+        super().__init__(machine, ThreadWriter(self._shared, on_fatal, name="shardkv folder"), wall_ms, level)
+        with engine.read() as txn:
+            record = machine.record(txn, 0)
+        assert record.state is State.SERVING, "the only shard of a kvsrv never moves"
+        self._scope = scope_of(0, record)
+        self._recent = machine._recent[0] = RecentKeys(self._scope, record.changes)
+        self.watchers: Watchers | None = None
+        """Those of the server. They hear of the commits of other threads."""
+
+    def look(self, key: bytes) -> Versioned | Literal[False] | None:
+        """The last committed value of a key, None if it is missing. False if the caller must send a request, for example
+        because the key has to expire first."""
+        try:
+            payload = self._engine.get(versioned.ROWS, self._scope + key)
+            if payload is None:
+                return None
+            if len(payload) >= 8 and not payload[0]:  # it does not expire
+                return _new(Versioned, (payload[8:], _version_in(payload)[0]))
+            now_ms = self._clock.followed_ms()
+            with self._engine.read() as txn:
+                found = self.machine.read(txn, Method.GET, [key], now_ms)
+        except StoreError:
+            return False
+        if found is DUE or found[0] not in (Code.OK, Code.NO_KEY):
+            return False
+        return Versioned(*found[1:]) if found[1:] else None
+
+    def write(self, command: KeyCommand) -> list[Any] | None:
+        """Commit a command in this thread, and return the reply. None if nothing has happened, and the caller must send a
+        request. The caller has checked the key and the value of a put or a delete. Raises `CommitFailed`."""
+        if not IN_C or (type(command) is Transact and not self._takes(command)):
+            return None
+        try:
+            draft = self._shared.draft()
+            try:
+                # In this order: a commit that the loop begins after this line has a later time, or makes the draft void.
+                now_ms = self._clock.time_ms()
+                if self._committing or self._queue or self._closed or self.no_space:
+                    return None
+                txn = cast("WriteTxn", draft)  # the commands of clients scan nothing
+                record = self.machine.record(txn, 0)
+                contents = versioned.Contents(0, record)
+                reply = versioned.APPLY[type(command)](txn, contents, command, now_ms + record.ahead_ms)
+                self.machine.put_record(txn, 0, contents.record())
+                stored = self._clock.due(WITH_A_COMMIT)
+                write_clock(txn, stored)
+            finally:
+                draft.end()
+        except StoreError:
+            return None
+        changes = contents.recent.between(record.changes, contents.changes)
+        if changes is None:
+            return None
+        try:
+            if not self._shared.commit(draft, WRITE, map(self._recent.add, changes)):
+                return None
+            if stored is not None:
+                self._clock.has_stored(stored)
+            self._announce(changes, contents)
+        except StoreError as failure:
+            self._soon(self._on_fatal, failure)
+            raise
+        except BaseException:  # tidy: Ctrl-C may come after the commit. To announce too much does no harm
+            self._announce(None, contents)
+            raise
+        return reasons.in_words(reply)
+
+    def _takes(self, command: Transact) -> bool:
+        """Whether a request with this transaction would be applied."""
+        try:
+            data = encode_command(command)
+            return (
+                len(data) <= COMMAND_BYTES_MAX and decode_command(data) == command and level_of(command) <= self._level
+            )
+        except CodecError:
+            return False
+
+    def _announce(self, changes: _Changes | None, contents: versioned.Contents) -> None:
+        """Wake the loop if it has something to do after a commit. `changes` is None if there may have been no commit."""
+        expiry_ms = None
+        if contents.next_expiry_ms != versioned.NEVER_MS:
+            expiry_ms = max(contents.next_expiry_ms - contents.ahead_ms, self.machine._expire_after_ms)
+            if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
+                expiry_ms = None
+        short = self._shared.is_short()
+        if self._requests or expiry_ms is not None or short:
+            self._soon(self._hear, changes, expiry_ms, short)
+
+    def _soon(self, call: Callable[..., Any], *args: Any) -> None:
+        with suppress(trio.RunFinishedError):  # the process is exiting
+            self._loop.run_sync_soon(call, *args)
+
+    # --- on the loop -------------------------------------------------------------------------------------------------
+
+    def _hear(self, changes: _Changes | None, expiry_ms: int | None, short: bool) -> None:
+        if expiry_ms is not None and (self._alarm is None or expiry_ms < self._alarm.time_ms):
+            self._set_alarm(Alarm(expiry_ms, _EXPIRE))
+        if short:
+            self.writer.submit(lambda txn: None, lambda _: None)
+        if self.watchers is not None:
+            if changes is None:
+                self.watchers.look_again(0)
+            elif changes:
+                self.watchers.changed(0, [key for _, key in changes], changes[-1][0])

@@ -1,0 +1,240 @@
+"""Commits in a program's own threads, which take turns with a writer thread.
+
+A program's thread can be interrupted between any two lines: by Ctrl-C, by a signal handler, or by a `__del__`. These may
+raise, wait for another thread, or use the database themselves. So:
+
+**The rule of this module**: such a thread holds no lock while it runs Python code. It first collects its writes in a
+`Draft`, which reads the last commit. Then one call into C takes the turn, writes, commits, and passes the turn on. Python
+runs signal handlers only before and after that call. If another commit came in between, the draft is void.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from itertools import chain, cycle
+from operator import call
+from types import MethodDescriptorType
+from typing import Any
+
+import lmdb
+
+from shardkv.store.data_file import note_failure
+from shardkv.store.engine import MAX_KEY_BYTES, CommitFailed, EngineInfo, NumberedReadTxn, StoreError, WriteTxn
+from shardkv.store.failpoints import DurableStep, Failpoint
+from shardkv.store.lmdb_engine import LmdbEngine, _words
+from shardkv.store.records import open_record, seal
+
+_TXN: Any = lmdb.Transaction
+IN_C = isinstance(_TXN.commit, MethodDescriptorType)
+"""False if the package `lmdb` uses its variant in Python. Then the rule cannot be kept: make no drafts."""
+
+
+class _Turn:
+    """The right to make the next commit. It is taken once, with `take`, which raises `IndexError` for everybody else."""
+
+    __slots__ = ("take", "until_passed")
+
+    def __init__(self) -> None:
+        self.take = [True].pop
+        self.until_passed = threading.Lock()
+        self.until_passed.acquire()
+
+
+class Draft:
+    """Writes that wait in memory, above one commit. It has `get`, `put` and `delete` of a `WriteTxn`. Call `end` before
+    the commit, and also if there is none."""
+
+    __slots__ = ("_dbs", "_txn", "_writes", "end", "number", "turn")
+
+    def __init__(self, turn: _Turn, txn: Any, dbs: dict[str, Any]) -> None:
+        self.turn = turn
+        self.number: int = txn.id() + 1
+        """That of its commit."""
+        self.end: Callable[[], None] = txn.abort
+        self._txn = txn
+        self._dbs = dbs
+        self._writes: dict[tuple[str, bytes], bytes | None] = {}
+
+    def get(self, table: str, key: bytes) -> bytes | None:
+        """See `ReadTxn.get`."""
+        if (table, key) in self._writes:
+            return self._writes[table, key]
+        try:
+            record = self._txn.get(key, None, self._dbs[table])
+        except lmdb.Error as error:
+            raise StoreError(f"table {table!r}: {error}") from error
+        return None if record is None else open_record(table, key, record)
+
+    def put(self, table: str, key: bytes, payload: bytes) -> None:
+        """See `WriteTxn.put`."""
+        assert 0 < len(key) <= MAX_KEY_BYTES, "the caller has checked the key"
+        self._writes[table, key] = payload
+
+    def delete(self, table: str, key: bytes) -> None:
+        """Delete a key, if it exists."""
+        self._writes[table, key] = None
+
+    def calls(self, txns: Iterator[Any]) -> list[Iterator[Any]]:
+        """Iterators that make the writes when they are read, one each, in the next of `txns`."""
+        dbs = self._dbs
+        return [
+            map(_TXN.delete, txns, (key,), (b"",), (dbs[table],))
+            if payload is None
+            else map(_TXN.put, txns, (key,), (seal(table, key, payload),), *_PLAINLY, (dbs[table],))
+            for (table, key), payload in self._writes.items()
+        ]
+
+
+_PLAINLY = ((True,), (True,), (False,))
+"""LMDB's defaults for `dupdata`, `overwrite` and `append`. `map` cannot name an argument."""
+
+
+def _if_set(point: Failpoint) -> Iterable[None]:
+    """A failpoint is Python code, so it is a part of the commit only while a test has set it."""
+    return map(call, (point.reach,)) if point.spec else ()
+
+
+def _collect_if_due() -> None:
+    """Python 3.11 collects garbage, and so calls `__del__`, also inside of C code: when the number of containers passes a
+    limit. A commit makes very few. So make more than that now, and drop them."""
+    list(map(set, _EIGHT))
+
+
+_EIGHT = ((),) * 8
+
+
+class SharedEngine:
+    """An `Engine` whose `write` waits for its turn. That is for the writer thread. All others use `draft` and `commit`,
+    and never wait for a turn."""
+
+    def __init__(self, engine: LmdbEngine, close_s: float) -> None:
+        """`close` waits at most `close_s` for a commit."""
+        self.tables = engine.tables
+        self._engine = engine
+        self._dbs = dict(engine._dbs)
+        self._begin = partial(engine._env.begin, None, None, True)
+        self._close_s = close_s
+        self._turn = _Turn()
+
+    # --- in a program's thread -----------------------------------------------------------------------------------
+
+    def draft(self) -> Draft:
+        """Raises `StoreError`."""
+        turn = self._turn  # first, so that the draft reads no commit that is older than the turn
+        self._engine._check()
+        try:
+            return Draft(turn, self._engine._env.begin(), self._dbs)
+        except lmdb.Error as error:
+            raise StoreError(f"{self._engine.path}: {error}") from error
+
+    def commit(self, draft: Draft, step: DurableStep, before: Iterable[object]) -> bool:
+        """Make a draft durable. False if it is void: then nothing has happened. `before` is read just before the commit,
+        and must run no Python code. Raises `CommitFailed`; then the engine is fenced."""
+        turn = draft.turn
+        begun: list[Any] = []
+        txns = cycle(begun)
+        done: list[object] = []
+        # Nothing happens yet: these are iterators.
+        calls = chain(
+            map(call, (turn.take,)),
+            _if_set(step.begin),
+            map(begun.append, map(call, (self._begin,))),
+            *draft.calls(txns),
+            _if_set(step.commit),
+            before,
+            map(_TXN.commit, begun),
+            _if_set(step.done),
+            map(setattr, (self,), ("_turn",), (_Turn(),)),
+            map(call, (turn.until_passed.release,)),
+        )
+        _collect_if_due()
+        try:
+            done.extend(calls)
+        except BaseException as error:  # tidy: whatever stops a commit, the turn must be passed on
+            if done and self._turn is turn:
+                self._engine._over = self._engine._over or "is fenced: a commit to it failed"
+                try:
+                    self._undo(begun, draft.number, error)
+                finally:
+                    self._pass(turn)
+                if isinstance(error, Exception):
+                    raise CommitFailed(f"a commit to {self._engine.path} failed: {_words(error)}") from error
+            elif not done and isinstance(error, IndexError):
+                return False
+            raise
+        return True
+
+    def _undo(self, begun: list[Any], number: int, error: BaseException) -> None:
+        for txn in begun:
+            try:
+                txn.id()
+            except lmdb.Error:  # it has ended, so it has come as far as the commit
+                if isinstance(error, lmdb.Error):
+                    note_failure(self._engine.path, number)
+            txn.abort()
+
+    def is_short(self) -> bool:
+        """Whether the file needs a `write`, even an empty one, to get its full length. `commit` does not extend it: without
+        the turn, that could cut off what a later commit has added."""
+        try:
+            return bool(self._engine._missing_length())
+        except (lmdb.Error, OSError) as error:
+            if isinstance(error, OSError) and error.errno is None:  # the `TimeoutError` of a signal handler
+                raise
+            return False
+
+    # --- as `Engine` ---------------------------------------------------------------------------------------------
+
+    def _take(self, wait_s: float = -1) -> _Turn | None:
+        """Wait for a turn. None if one commit has lasted `wait_s`."""
+        while True:
+            turn = self._turn
+            with suppress(IndexError):
+                turn.take()
+                return turn
+            if not turn.until_passed.acquire(timeout=wait_s):
+                return None
+            turn.until_passed.release()
+
+    def _pass(self, turn: _Turn) -> None:
+        self._turn = _Turn()
+        turn.until_passed.release()
+
+    @contextmanager
+    def write(self) -> Iterator[WriteTxn]:
+        """See `Engine.write`."""
+        turn = self._take()
+        assert turn is not None
+        try:
+            with self._engine.write() as txn:
+                yield txn
+        finally:
+            self._pass(turn)
+
+    def read(self) -> AbstractContextManager[NumberedReadTxn]:
+        """See `Engine.read`."""
+        return self._engine.read()
+
+    def info(self) -> EngineInfo:
+        """See `Engine.info`."""
+        return self._engine.info()
+
+    def size_bytes(self, tables: Sequence[str]) -> int:
+        """See `Engine.size_bytes`."""
+        return self._engine.size_bytes(tables)
+
+    def fence(self) -> None:
+        """See `Engine.fence`."""
+        self._engine.fence()
+
+    def close(self) -> None:
+        """See `Engine.close`. If a commit hangs, the files stay open until the process ends."""
+        self.fence()
+        if (turn := self._take(self._close_s)) is not None:
+            try:
+                self._engine.close()
+            finally:
+                self._pass(turn)
