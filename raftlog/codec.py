@@ -22,6 +22,7 @@ from shardkv.raftlog.messages import (
     AppendReply,
     Heartbeat,
     HeartbeatReply,
+    LeaderLost,
     Message,
     RequestVote,
     SnapshotChunk,
@@ -47,8 +48,8 @@ from shardkv.raftlog.types import (
 
 VOTE_BEHIND = 11
 """The tag of a `VoteReply` with `behind`."""
-HEARTBEAT_NEEDED = 12
-"""The tag of a `Heartbeat` with `needed`."""
+HEARTBEATS = {(False, False): 5, (True, False): 12, (False, True): 13, (True, True): 14}
+"""The tags of a `Heartbeat`, by `needed` and `no_lease`."""
 
 MAX_INT = 1 << 63
 """All integers must be below this."""
@@ -313,12 +314,14 @@ def encode_message(message: Message) -> list[Any]:
             return [3, term, pack_log_id(prev), packed, commit, context]
         case AppendReply(term, match, prev_index, hint, conflict_term, context, counts):
             return [4, term, match, prev_index, hint, conflict_term, context, counts]
-        case Heartbeat(term, commit, context, keep_from, idle, time_ms, needed):
-            return [HEARTBEAT_NEEDED if needed else 5, term, commit, context, keep_from, idle, time_ms]
+        case Heartbeat(term, commit, context, keep_from, idle, time_ms, needed, no_lease):
+            return [HEARTBEATS[needed, no_lease], term, commit, context, keep_from, idle, time_ms]
         case HeartbeatReply(term, match, context, counts, no_space, needs_snapshot, received):
             return [6, term, match, context, counts, no_space, needs_snapshot, received]
         case TransferNow(term):
             return [7, term]
+        case LeaderLost(term, last):
+            return [15, term, pack_log_id(last)]
         case SnapshotChunk(term, (incarnation, at), membership, number, last, data, crc, size_bytes, may_drop_state):
             name = [incarnation, pack_log_id(at)]
             return [8, term, name, pack_membership(membership), number, last, data, crc, size_bytes, may_drop_state]
@@ -370,8 +373,10 @@ def _vote_reply(t: Any, granted: Any, pre: Any, time_ms: Any, wall_ms: Any, behi
     return VoteReply(_int(t), _bool(granted), _bool(pre), _int(time_ms), _int(wall_ms), behind)
 
 
-def _heartbeat(t: Any, commit: Any, context: Any, first: Any, idle: Any, time_ms: Any, needed: bool = False) -> Message:
-    return Heartbeat(_int(t), _int(commit), _int(context), _int(first), _bool(idle), _int(time_ms), needed)
+def _heartbeat(
+    flags: tuple[bool, bool], t: Any, commit: Any, context: Any, first: Any, idle: Any, time_ms: Any
+) -> Message:
+    return Heartbeat(_int(t), _int(commit), _int(context), _int(first), _bool(idle), _int(time_ms), *flags)
 
 
 def _heartbeat_reply(
@@ -402,13 +407,13 @@ _DECODERS: dict[int, tuple[int, Callable[..., Message]]] = {
     VOTE_BEHIND: (5, partial(_vote_reply, behind=True)),
     3: (5, _append_entries),
     4: (7, _append_reply),
-    5: (6, _heartbeat),
-    HEARTBEAT_NEEDED: (6, partial(_heartbeat, needed=True)),
+    **{tag: (6, partial(_heartbeat, flags)) for flags, tag in HEARTBEATS.items()},
     6: (7, _heartbeat_reply),
     7: (1, lambda t: TransferNow(_int(t))),
     8: (9, _snapshot_chunk),
     9: (6, _snapshot_reply),
     10: (3, lambda t, at, state_hash: StateHash(_int(t), unpack_log_id(at), _bytes(state_hash))),
+    15: (2, lambda t, last: LeaderLost(_int(t), unpack_log_id(last))),
 }
 
 

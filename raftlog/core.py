@@ -6,8 +6,8 @@ node (`shardkv.raftlog.node`) does it. While the disk works, the core goes on: h
 never wait for an fsync.
 
 This module takes the input to the rules of each role (`election`, `follower`, `leadership`), and decides what may
-leave when. `rollback` has the rules for a peer that went back in time, and `member_rules` those for new and removed
-peers.
+leave when. `rollback` has the rules for a peer that went back in time, `member_rules` those for new and removed
+peers, and `failover` those for a leader whose process has died.
 
 A *promise* is something that other peers rely on, even if this one crashes: a request for votes, a granted vote, the
 acknowledgement of entries or of a snapshot. A peer's vote for itself is one too. The rules for promises and for all
@@ -35,7 +35,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, assert_never
 
-from shardkv.raftlog import election, follower, leadership, member_rules, rollback
+from shardkv.raftlog import election, failover, follower, leadership, member_rules, rollback
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.leadership import ProposalRefusal
 from shardkv.raftlog.messages import (
@@ -44,6 +44,7 @@ from shardkv.raftlog.messages import (
     Envelope,
     Heartbeat,
     HeartbeatReply,
+    LeaderLost,
     Message,
     RequestVote,
     SnapshotChunk,
@@ -99,10 +100,10 @@ class RaftCore:
                     due = min(due, leader.transfer_until)
             case Follower():
                 if state.may_campaign:
-                    due = min(due, state.election_deadline)
+                    due = min(due, state.election_deadline, failover.turn_due(state))
             case Candidate(ask_due=ask_due):
                 if state.may_campaign:
-                    due = min(due, state.election_deadline, ask_due)
+                    due = min(due, state.election_deadline, ask_due, failover.turn_due(state))
         return due
 
     def on_time(self, now: float) -> None:
@@ -133,6 +134,8 @@ class RaftCore:
                 elif now >= state.election_deadline:
                     if election.campaign(state, now):
                         election.campaign(state, now, pre=False)
+                elif now >= failover.turn_due(state):
+                    failover.take_turn(state, now)
                 elif isinstance(role, Candidate) and now >= role.ask_due:
                     election.ask_again(state, role, now)
 
@@ -170,6 +173,12 @@ class RaftCore:
         else:
             follower.end_idle(state, role, now)
         return True
+
+    def unreachable(self, peer: PeerId, now: float) -> None:
+        """Call this when the connection to a peer broke and a new dial has failed. If that is the leader, the group may
+        replace it without a time-out (`shardkv.raftlog.failover`)."""
+        self.state.at(now)
+        failover.on_unreachable(self.state, peer, now)
 
     # --- messages ------------------------------------------------------------------------------------------------
 
@@ -237,6 +246,8 @@ class RaftCore:
                 if state.may_lead and now >= state.quiet_until and not isinstance(state.role, Leader):
                     state.mark("transfer received")
                     election.campaign(state, now, pre=False, transfer=True)
+            case LeaderLost():
+                failover.on_leader_lost(state, sender, message, now)
             case StateHash():
                 pass  # the node compares the states
             case _:
@@ -314,7 +325,7 @@ class RaftCore:
 
     def lease_until(self) -> float:
         """A read by lease is valid if the clock is below this value *after* the read was made. Minus infinity if
-        there is no lease."""
+        there is no lease. Only a peer with `uses_lease` may read by it."""
         role = self.state.role
         return leadership.lease_until(self.state, role) if isinstance(role, Leader) else -INFINITY
 

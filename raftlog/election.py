@@ -81,8 +81,10 @@ def lost(state: CoreState) -> bool:
 
 def sticky(state: CoreState, now: float) -> bool:
     """This peer leads, or has heard a leader a short time ago. Then it helps nobody to replace this leader. A greater
-    term is no reason to do so: the leader's lease depends on this rule."""
-    return isinstance(state.role, Leader) or now - state.leader_heard < state.config.election_min_s
+    term is no reason to do so: the leader's lease depends on this rule. A lost leader has no lease
+    (`shardkv.raftlog.failover`)."""
+    heard = now - state.leader_heard < state.config.election_min_s and not state.loss.lost
+    return isinstance(state.role, Leader) or heard
 
 
 def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
@@ -93,6 +95,8 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
         # The leader is silent because the group is idle. Ask it first; the candidate asks again after `heartbeat_s`.
         end_idle(state, role, now)
         return
+    if message.pre and isinstance(role, Follower) and now < role.asked_until and not state.loss.lost:
+        return  # the leader has had no time to answer yet
     if message.pre:
         grant = (
             message.term > state.term
@@ -101,6 +105,8 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
             and not sticky(state, now)
             and now >= state.quiet_until
         )
+        if grant:
+            state.loss.gives_way_until = now + state.config.heartbeat_s
         state.send(sender, VoteReply(message.term if grant else state.term, grant, pre=True))
         return
     free = state.vote is None or state.vote == sender

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from shardkv.raftlog import rollback
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotChunk
-from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
+from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, Leader
 from shardkv.raftlog.types import OPERATIONS_LEVEL, ZERO, Entry, LogId, Membership, Mode, PeerId
 
 
@@ -21,8 +21,9 @@ def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -
     role = state.role
     assert isinstance(role, Follower)
     state.leader_heard = now
+    state.loss.lost, state.loss.turn_at = False, INFINITY
     state.terms_without_leader = 0
-    role.idle_until = now + silence_s
+    role.idle_until, role.asked_until = now + silence_s, -INFINITY
     state.reset_election_timer(role.idle_until)
     return role
 
@@ -32,7 +33,7 @@ def end_idle(state: CoreState, role: Follower, now: float) -> None:
     it for a heartbeat, and start an election if none comes. As in a busy group, that is when it has been silent since
     the last heartbeat was due. But never earlier than `election_min_s` after it was heard, because its lease depends on
     that."""
-    role.idle_until = now
+    role.idle_until, role.asked_until = now, now + state.config.heartbeat_s / 2
     state.reset_election_timer(max(now - state.config.heartbeat_s, state.leader_heard))
     if role.leader is not None:
         _answer(state, role.leader, role, 0)
@@ -120,6 +121,8 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     state.keep_from = message.keep_from
     if message.needed or state.committed_level >= OPERATIONS_LEVEL:
         role.needed = message.needed
+    if message.no_lease:
+        state.loss.without_lease = (state.term, sender)
     if message.time_ms:
         state.hear_time(message.time_ms)
     last = state.log.last

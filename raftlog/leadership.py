@@ -34,6 +34,7 @@ from shardkv.raftlog.types import (
     MAX_ENTRY_BYTES,
     NO_MAJORITY,
     OPERATIONS_LEVEL,
+    SPEED_LEVEL,
     Entry,
     EntryKind,
     LogId,
@@ -384,10 +385,11 @@ def broadcast(state: CoreState, leader: Leader, now: float) -> None:
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
     """The commit index in a heartbeat is never beyond what the peer has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
+    no_lease = not state.uses_lease and state.committed_level >= SPEED_LEVEL
     for peer, progress in to:
         needed = _is_needed(state, peer)
         commit = min(state.commit, progress.match)
-        state.send(peer, Heartbeat(state.term, commit, context, leader.keep_from, idle, time_ms, needed))
+        state.send(peer, Heartbeat(state.term, commit, context, leader.keep_from, idle, time_ms, needed, no_lease))
 
 
 def _is_needed(state: CoreState, peer: PeerId) -> bool:

@@ -19,7 +19,8 @@ higher one.
                                       (`shardkv.raftlog.member_rules`);
                                       a heartbeat says if its group is one of two (`shardkv.raftlog.rollback`);
                                       controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)
-    5      0.5.0  6
+    5      0.5.0  6                   a heartbeat says if its leader uses no lease, and peers tell each other when they
+                                      have lost such a leader (`shardkv.raftlog.failover`)
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
 everything as that program does. So a new command, a new stored field and a new result each need a new level.

@@ -92,6 +92,8 @@ class Heartbeat:
     """The group's time (`shardkv.raftlog.group_clock`)."""
     needed: bool = False
     """From level 4 on: the group has no majority without the receiver (`shardkv.raftlog.rollback`)."""
+    no_lease: bool = False
+    """From level 5 on: this leader answers no read by a lease (`shardkv.raftlog.failover`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +120,15 @@ class TransferNow:
     """The leader asks a peer to start an election at once (thesis, section 3.10)."""
 
     term: int
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderLost:
+    """The sender's connection to the leader of `term` broke, and a new dial failed (`shardkv.raftlog.failover`). `last`
+    is the end of the sender's log. Only sent after a heartbeat with `no_lease`, so from level 5 on."""
+
+    term: int
+    last: LogId
 
 
 class SnapshotSpace(IntEnum):
@@ -186,13 +197,14 @@ Message = (
     | Heartbeat
     | HeartbeatReply
     | TransferNow
+    | LeaderLost
     | SnapshotChunk
     | SnapshotReply
     | StateHash
 )
 
-Request = RequestVote | AppendEntries | Heartbeat | TransferNow | SnapshotChunk
-"""The messages that expect a reply. Only they are counted as requests."""
+Request = RequestVote | AppendEntries | Heartbeat | TransferNow | LeaderLost | SnapshotChunk
+"""The messages that ask something of their receiver. Only they are counted as requests."""
 
 
 class Envelope(NamedTuple):

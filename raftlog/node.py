@@ -221,7 +221,8 @@ class Node:
         self.rsm = rsm
         self.log = log
         self.transport = transport
-        transport.on_broken = self._end_idle
+        transport.on_broken = lambda peer: self._end_idle()
+        transport.on_unreachable = self._unreachable
         self.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
@@ -234,7 +235,7 @@ class Node:
         self._alarm_proposed = False
         self.fatal = fatal
         self.limits = limits or NodeLimits()
-        self.lease_reads = lease_reads
+        core.state.uses_lease = lease_reads
         self.trouble = trouble
         self._inbox: deque[Envelope] = deque()
         self._submitted: list[Submitted] = []
@@ -276,6 +277,11 @@ class Node:
         """See `ReplicatedStateMachine.view`."""
         return self.rsm.view
 
+    @property
+    def lease_reads(self) -> bool:
+        """Whether it answers reads by its lease when it leads. This cannot change: its followers rely on it."""
+        return self.core.state.uses_lease
+
     def is_leader(self) -> bool:
         """This peer leads, as far as it knows."""
         return isinstance(self.core.state.role, Leader)
@@ -290,6 +296,11 @@ class Node:
         """See `RaftCore.end_idle`."""
         if self.core.end_idle(self.clock()):
             self._ring()
+
+    def _unreachable(self, peer: PeerId) -> None:
+        """See `RaftCore.unreachable`."""
+        self.core.unreachable(peer, self.clock())
+        self._ring()
 
     async def role_change(self) -> None:
         """See `ReplicatedStateMachine.role_change`."""

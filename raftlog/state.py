@@ -38,6 +38,8 @@ class Follower:
     match: int = 0
     idle_until: float = float("-inf")
     """The group is idle, and the leader is silent until then."""
+    asked_until: float = float("-inf")
+    """It has asked the silent leader for a heartbeat, and waits for it until then."""
     needed: bool | None = None
     """`Heartbeat.needed` of this leader's last heartbeat. None if it has not said."""
 
@@ -117,6 +119,29 @@ class ReadRound:
 
 
 RoleState = Follower | Candidate | Leader
+
+
+class LossReport(NamedTuple):
+    """A `LeaderLost` of another peer, and when it came."""
+
+    term: int
+    last: LogId
+    at: float
+
+
+@dataclass(slots=True)
+class LeaderLoss:
+    """What a peer knows for a fail-over without a time-out (`shardkv.raftlog.failover`). It outlasts changes of role."""
+
+    without_lease: tuple[int, PeerId] | None = None
+    """The last leader that has said that it uses no lease, after its term."""
+    lost: bool = False
+    """That leader cannot be dialled, and no leader was heard since."""
+    reports: dict[PeerId, LossReport] = field(default_factory=dict)
+    turn_at: float = INFINITY
+    """When this peer asks for pre-votes. A new term, or a message of the leader, cancels that."""
+    gives_way_until: float = -INFINITY
+    """It has granted a pre-vote, and takes no turn before this time."""
 
 
 # --- what a leader knows of another peer -----------------------------------------------------------------------------
@@ -438,6 +463,9 @@ NO_STATE_WAITS = 8
 class CoreState:
     """Invariants: base <= applied <= delivered <= min(commit, stable), commit <= last, and the term never falls."""
 
+    uses_lease = True
+    """Whether this peer may answer reads by a lease when it leads. The node sets it once, before any input."""
+
     def __init__(self, me: PeerId, config: RaftConfig, initial: InitialState, rng: Random, now: float) -> None:
         hard = initial.hard
         self.me = me
@@ -466,10 +494,10 @@ class CoreState:
         self.role: RoleState = Follower()
         self.terms_without_leader = 0  # terms that began since this peer led or heard a leader
         self.leader_heard = float("-inf")  # when a leader of any term was last heard
+        self.loss = LeaderLoss()
         self.installing: LogId | None = None
-        self.stalled = False
+        self.stalled = self.no_space = False
         self.slow = False  # a leader has handed over because its save takes too long
-        self.no_space = False
         self.guess_ms: Callable[[], int] = lambda: 0
         """Its guess of the time. Nothing here decides by it, nor by the next three: they are for the group's clock."""
         self.time_ms: Callable[[], int] = lambda: 0
@@ -636,6 +664,7 @@ class CoreState:
         self.term = term
         self.vote = None
         self.terms_without_leader += 1
+        self.loss.turn_at = INFINITY
         self.durability.hard_changed()
 
     def follow(self, leader: PeerId | None, now: float) -> None:

@@ -16,6 +16,8 @@ from shardkv.raftlog.net.access import Role
 
 DEFAULT_CALL_TIMEOUT_S = 1.0
 """How long a call waits for its reply unless told otherwise, in seconds."""
+REDIALS_TOLD = 4
+"""See `Transport.on_unreachable`. After so many dials, the election timer is about as fast."""
 
 
 class NetworkError(Exception):
@@ -118,8 +120,11 @@ class Transport(Protocol):
 
     requests_sent: int
     """How many requests (`messages.Request`, a frame with n counts n) were handed to the network so far."""
-    on_broken: Callable[[], None]
-    """Called when a connection to another peer breaks, for example because that peer was killed."""
+    on_broken: Callable[[int], None]
+    """Called with the number of another peer when the connection to it breaks, for example because it was killed."""
+    on_unreachable: Callable[[int], None]
+    """Called after that for each of the next `REDIALS_TOLD` dials that is refused or closed without an answer. A peer
+    that answers is not unreachable, even if it says no. Neither is one that is silent."""
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Send a batch. Messages that cannot be sent soon are dropped."""

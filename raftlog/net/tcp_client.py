@@ -26,6 +26,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
 from shardkv.raftlog.net.base import (
     DEFAULT_CALL_TIMEOUT_S,
+    REDIALS_TOLD,
     CallFailed,
     Denied,
     StillOut,
@@ -69,6 +70,8 @@ class _Link:
         self.scope = trio.CancelScope()
         self.failures = 0
         self.connected = False
+        self.redials = 0
+        """So many more failed dials go to `on_unreachable`."""
 
 
 class TcpTransport:
@@ -87,7 +90,8 @@ class TcpTransport:
         self.requests_sent = 0
         self.messages_sent = 0
         self.on_trouble: Callable[[str], None] = lambda text: None
-        self.on_broken: Callable[[], None] = lambda: None
+        self.on_broken: Callable[[int], None] = lambda peer: None
+        self.on_unreachable: Callable[[int], None] = lambda peer: None
         self.address = ""
         """Where this peer listens, as it tells the others."""
         self._troubles = Troubles(lambda text: self.on_trouble(text))
@@ -106,7 +110,7 @@ class TcpTransport:
         if peer == self._me or (link is not None and link.address == address):
             return
         if link is not None:
-            link.address = address
+            link.address, link.redials = address, 0
             link.scope.cancel()
             return
         link = self._links[peer] = _Link(address)
@@ -156,10 +160,13 @@ class TcpTransport:
         pause_s, longest_s = BACKOFF_S
         while self._links.get(peer) is link:
             with trio.CancelScope() as link.scope:
+                began = trio.current_time()
                 try:
                     if await self._use(peer, link):
-                        pause_s = BACKOFF_S[0]
-                        self.on_broken()
+                        pause_s, link.redials = BACKOFF_S[0], REDIALS_TOLD
+                        self.on_broken(peer)
+                        if trio.current_time() - began > pause_s:
+                            continue  # dial at once: the group may be waiting to learn whether its leader lives
                 finally:
                     link.outbox, link.connected = None, False
                 await trio.sleep(pause_s * self._rng.uniform(0.5, 1.0))
@@ -174,11 +181,16 @@ class TcpTransport:
             stream, _ = await dial(link.address, hello, self._token)
         except HandshakeRefused as refused:
             self._troubles(f"peer {peer} at {where} refused this one: {refused}")
+            link.redials = 0
             return False
         except OSError as error:
             link.failures += 1
             if link.failures == UNREACHED_TOLD:
                 self._troubles(f"peer {peer} at {where} can't be reached: {error}")
+            link.redials = 0 if isinstance(error, TimeoutError | WrongCertificate) else link.redials
+            if link.redials:
+                link.redials -= 1
+                self.on_unreachable(peer)
             return False
         if link.failures >= UNREACHED_TOLD:
             self._troubles(f"peer {peer} at {where} is reached again")

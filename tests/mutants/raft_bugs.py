@@ -231,12 +231,34 @@ RAFT = (
         ),
     ),
     Mutant(
+        "lost-without-a-dial",
+        "a follower counts its leader as lost when the connection breaks, without a new dial: a living leader is replaced",
+        (
+            Edit(
+                "shardkv.raftlog.node",
+                "        transport.on_broken = lambda peer: self._end_idle()",
+                "        transport.on_broken = lambda peer: (self._end_idle(), self._unreachable(peer))",
+            ),
+        ),
+    ),
+    Mutant(
+        "no-wait-despite-a-lease",
+        "followers skip the wait for a lost leader that uses a lease: another one is elected while it may still read",
+        (
+            Edit(
+                "shardkv.raftlog.follower",
+                "    if message.no_lease:",
+                "    if message.no_lease or state.committed_level > OPERATIONS_LEVEL:",
+            ),
+        ),
+    ),
+    Mutant(
         "lease-forgotten-by-voters",
         "peers help to depose a leader whose lease they have just renewed",
         (
             Edit(
                 "shardkv.raftlog.election",
-                "    return isinstance(state.role, Leader) or now - state.leader_heard < state.config.election_min_s",
+                "    return isinstance(state.role, Leader) or heard",
                 "    return False",
             ),
         ),

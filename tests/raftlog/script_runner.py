@@ -13,6 +13,7 @@
     read 0 r                a client reads at peer 0
     transfer 0 1            peer 0 is asked to hand over to peer 1
     wake 1                  peer 1 ends the silence of an idle group
+    unreachable 1->0        peer 1's connection to peer 0 broke, and a new dial has failed
     crash 0, restart 0      what was not saved is lost
     delay 0->1, late 0->1   keep what waits aside; deliver a copy of all that was kept aside
     copy 1                  remember peer 1's disk and process
@@ -196,6 +197,11 @@ class Script:
     def wake(self, peer: str) -> None:
         self.core(peer).end_idle(self.now)
         self.settle(int(peer))
+
+    def unreachable(self, which: str) -> None:
+        a, b = map(int, which.split("->"))
+        self.core(a).unreachable(b, self.now)
+        self.settle(a)
 
     def crash(self, peer: str) -> None:
         self.peers[int(peer)].core = self.peers[int(peer)].save = None

@@ -35,6 +35,7 @@ from shardkv.raftlog.messages import (
     AppendReply,
     Heartbeat,
     HeartbeatReply,
+    LeaderLost,
     Message,
     RequestVote,
     SnapshotChunk,
@@ -79,7 +80,8 @@ MESSAGES: st.SearchStrategy[Message] = st.one_of(
         AppendEntries, NUMBERS, LOG_IDS, st.lists(ENTRIES, max_size=5).map(lambda found: tuple(found)), NUMBERS, NUMBERS
     ),
     st.builds(AppendReply, NUMBERS, st.none() | NUMBERS, NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.booleans()),
-    st.builds(Heartbeat, NUMBERS, NUMBERS, NUMBERS, needed=st.booleans()),
+    st.builds(Heartbeat, NUMBERS, NUMBERS, NUMBERS, needed=st.booleans(), no_lease=st.booleans()),
+    st.builds(LeaderLost, NUMBERS, LOG_IDS),
     st.builds(HeartbeatReply, NUMBERS, NUMBERS, NUMBERS, st.booleans()),
     st.builds(TransferNow, NUMBERS),
     st.builds(SnapshotChunk, NUMBERS, SNAPSHOTS, memberships(), NUMBERS, st.booleans(), DATA, NUMBERS),

@@ -39,3 +39,14 @@ def test_a_follower_asks_its_silent_leader_before_it_helps_to_replace_it() -> No
     script.run("look 1\ndeliver all\npass 0.01\ndeliver all\npass 0.01\ndeliver all")
     assert script.core(0).state.role_name.name == "LEADER"
     assert len({script.core(peer).state.term for peer in range(3)}) == 1
+
+
+def test_a_follower_that_has_just_asked_its_silent_leader_waits_for_the_answer() -> None:
+    """A client has woken it, or another candidate."""
+    script = Script()
+    script.run(IDLE)
+    script.run("deliver all\npass 0.35\nwake 1\ndrop 1->0")
+    script.now = script.core(1).state.election_deadline + 0.0001
+    script.run("wake 2\nlook 1\ndeliver 1->2\ndeliver 2->1\ndeliver all\nlook 0\ndeliver all")
+    assert script.core(0).state.role_name.name == "LEADER"
+    assert len({script.core(peer).state.term for peer in range(3)}) == 1

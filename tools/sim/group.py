@@ -181,6 +181,8 @@ class SimGroup:
         self._config = config or RaftConfig()
         self._limits = limits or NodeLimits()
         self._lease_reads = lease_reads
+        self._other_lease: set[int] = set()
+        """Peers that start with the opposite of `lease_reads`."""
         self._sessions_max = sessions_max
         self._compare = compare
         """Whether the peers compare the hashes of their states with each other."""
@@ -284,7 +286,7 @@ class SimGroup:
             wall_ms=partial(world._wall_ms, name),
             fatal=fatal,
             limits=self._limits,
-            lease_reads=self._lease_reads,
+            lease_reads=self._lease_reads != (peer in self._other_lease),
             compare=self._compare,
         )
         transport.listen(peer, node.at_once(node.deliver) if world._turns_at_once else node.deliver)

@@ -5,6 +5,9 @@ One task, `pump`, delivers everything in the order of time. Messages are encoded
 they arrive. `crash` cuts off a host immediately: everything on its way to or from the host is lost, and nothing that
 its tasks still do reaches the network. A restart creates a new `SimHost` with the same name.
 
+Peers see a crash as a killed process: their connections to it break, and their new dials are refused. After a power
+cut, or behind a cut link, they see only silence. Connections can also break, and dials be refused, while a host lives.
+
 It differs from TCP in two ways, like the labs' network. If a request or reply is lost, the call fails immediately
 (unless the conditions are `silent`). If a connection is cut, calls fail as unreachable, where TCP would let them time
 out.
@@ -13,7 +16,8 @@ out.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from random import Random
@@ -27,6 +31,7 @@ from shardkv.raftlog.messages import Request as PeerRequest
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import (
     DEFAULT_CALL_TIMEOUT_S,
+    REDIALS_TOLD,
     CallFailed,
     EnvelopeSink,
     RequestSink,
@@ -35,7 +40,9 @@ from shardkv.raftlog.net.base import (
     WrongServer,
 )
 from shardkv.raftlog.net.frames import MAX_ITEM_BYTES, encode_message_bytes, encode_reply, encode_request
+from shardkv.raftlog.net.tcp_client import BACKOFF_S
 from shardkv.tools.cuts import CutLinks, between, partitioned
+from shardkv.tools.simnet.seeds import sub_rng
 from shardkv.tools.simnet.virtual_time import VirtualClock
 
 
@@ -92,6 +99,9 @@ class SimHost:
         self._open: dict[_Call, None] = {}  # calls that its handler has and has not answered, in order
         self.connected: dict[SimTransport, None] = {}
         """The peers that have a connection to it, in order."""
+        self._powered: bool | None = None
+        """Set it before a crash. False is a power cut: no system is left to close connections, or to refuse dials. True is
+        a killed process. So is None, but with TCP only half of the time."""
         self._resumed: trio.Event | None = None
         self._crash_peer: Callable[[], None] = lambda: None
         self._start_peer: Callable[[], None] = lambda: None
@@ -119,8 +129,8 @@ class SimHost:
         opened, self._open = self._open, {}
         for call in opened:
             call.server_died()
-        for transport in self.connected:
-            transport.peer_died(self.name)
+        for transport in () if self._powered is False else self.connected:
+            transport.disconnected(self.name)
 
     @property
     def paused(self) -> bool:
@@ -223,6 +233,8 @@ class SimNetwork:
         self.on_event: Callable[[str, float, str, str, bytes], None] = lambda *event: None
         """Called for each delivery: ("message" | "request" | "reply", time, source, target, its bytes)."""
         self._blocked = CutLinks()
+        self._rejected: list[tuple[str, str]] = []
+        """Between these peers, by (source, target), a firewall refuses dials. A link is here once for each such fault."""
         self._token = ""
         """What `shardkv.connect` needs, if it can reach these hosts."""
         self._frames: dict[tuple[str, str], tuple[float, float, bool]] = {}
@@ -257,6 +269,25 @@ class SimNetwork:
         host = self.hosts.get(name)
         if host is not None:
             host.alive = False
+
+    def _break(self, source: str, target: str) -> None:
+        """Break the connection that one peer has made to another, although both live."""
+        for transport in self.hosts[target].connected:
+            if transport.host is self.hosts[source]:
+                transport.disconnected(target)
+
+    @contextmanager
+    def _rejecting(self, sources: Sequence[str], target: str) -> Iterator[None]:
+        """While the block runs, a firewall rejects what these peers send to the target: their connections break, and
+        their dials are refused. They still hear the target."""
+        for source in sources:
+            self._rejected.append((source, target))
+            self._break(source, target)
+        try:
+            yield
+        finally:
+            for source in sources:
+                self._rejected.remove((source, target))
 
     def block(self, source: str, target: str) -> None:
         """Cut one direction."""
@@ -341,7 +372,8 @@ class SimTransport:
         self.gid = gid
         self.names = names
         self.requests_sent = 0
-        self.on_broken: Callable[[], None] = lambda: None
+        self.on_broken: Callable[[int], None] = lambda peer: None
+        self.on_unreachable: Callable[[int], None] = lambda peer: None
 
     def listen(self, me: int, deliver: EnvelopeSink) -> None:
         """Pass messages for the peer `me` of the group to `deliver`."""
@@ -364,7 +396,7 @@ class SimTransport:
 
     def _send(self, sender: int, to: int, data: bytes, request: bool) -> None:
         net, source, target = self.net, self.host.name, self.names.get(to)
-        if target is None or len(data) > MAX_ITEM_BYTES:
+        if target is None or len(data) > MAX_ITEM_BYTES or (source, target) in net._rejected:
             return
         conditions = net.conditions_of(source, target)
         if net.rng.random() < (conditions.request_loss if request else conditions.reply_loss):
@@ -376,8 +408,8 @@ class SimTransport:
         for _ in range(copies):
             net.later(net.delay(source, target, reply=not request), lambda: self._arrive(aimed, sender, to, data))
 
-    def peer_died(self, name: str) -> None:
-        """A peer that it had a connection to has crashed."""
+    def disconnected(self, name: str) -> None:
+        """Its connection to this host breaks. It notices that a little later."""
         broken_s = self.net.conditions_of(name, self.host.name).broken_s
         self.net.later(self.net.rng.uniform(*broken_s), lambda: self._broken(name))
 
@@ -387,7 +419,29 @@ class SimTransport:
             and self.net.reaches(name, self.host.name)
             and not self.host.hold(lambda: self._broken(name))
         ):
-            self.on_broken()
+            for peer in [peer for peer, its in self.names.items() if its == name]:
+                self.on_broken(peer)
+                self._dial(peer, name, 0)
+
+    def _dial(self, peer: int, name: str, failures: int) -> None:
+        """Dial again, with the pauses of `TcpTransport`. Only a refusal has an effect: messages need no connection here."""
+        net, source = self.net, self.host.name
+        rng = sub_rng(failures, "dial", source, name, net.clock.now)
+        pause_s = BACKOFF_S[0] * 2 ** (failures - 1) * rng.uniform(0.5, 1.0) if failures else 0.0
+
+        def arrive() -> None:
+            host = net.hosts[name]
+            refused = (source, name) in net._rejected or (not host.alive and host._powered is not False)
+            if refused and net.reaches(source, name):
+                net.later(rng.uniform(*net.conditions_of(name, source).delay_s), back)
+
+        def back() -> None:
+            if self.host.alive and net.reaches(name, source) and not self.host.hold(back):
+                self.on_unreachable(peer)
+                if failures + 1 < REDIALS_TOLD:
+                    self._dial(peer, name, failures + 1)
+
+        net.later(pause_s + rng.uniform(*net.conditions_of(source, name).delay_s), arrive)
 
     def _arrive(self, host: SimHost | None, sender: int, to: int, data: bytes) -> None:
         if host is None or not host.alive or not self.host.alive or not self.net.reaches(self.host.name, host.name):

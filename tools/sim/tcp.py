@@ -7,6 +7,7 @@ half-open connections. Disks, nodes, faults and checks are the same as in other 
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -68,7 +69,8 @@ class TcpHost(SimHost):
 
     def died(self) -> None:
         """See `SimHost.died`."""
-        (self.machine.crash if self._rng.random() < 0.5 else self.machine.kill)()
+        powered = self._rng.random() >= 0.5 if self._powered is None else self._powered
+        (self.machine.kill if powered else self.machine.crash)()
 
     def pause(self) -> None:
         """See `SimHost.pause`. Who sends to it fills its buffers."""
@@ -182,6 +184,14 @@ class TcpNetwork(SimNetwork):
         if not name.startswith("server"):
             self.later(self.rng.random(), partial(self._read_slowly, host))
         return host
+
+    def _break(self, source: str, target: str) -> None:
+        """See `SimNetwork._break`. Both ends get a reset."""
+        hosts = self.wire.net.hosts
+        for end in list(hosts[source]._ends):
+            if end.connected and not end.dead and end.remote[1] == PORT and end.remote[0] in hosts[target].addresses:
+                end.answer_with_reset()
+                end.fail(errno.ECONNRESET)
 
     def _read_slowly(self, host: TcpHost) -> None:
         """Let a client's side of the network rest now and then, if the conditions say so. Replies have to wait for it."""

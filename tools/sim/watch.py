@@ -54,6 +54,8 @@ class Watch:
         self.promised: dict[tuple[int, PeerId], int] = {}
         """For each peer, the latest term in which it promised something. It may not forget that term when it
         restarts."""
+        self.lost: set[tuple[int, int]] = set()
+        """The groups and terms in which a peer has counted the leader as lost."""
         self.steps = 0
         self.on_role: Callable[[int, PeerId, str, int], None] | None = None
         """Called with (group, peer, role, term) when a role or a term changes."""
@@ -187,6 +189,13 @@ class WatchedCore(RaftCore):
         super().step(envelope, now)
         self._look()
 
+    def unreachable(self, peer: PeerId, now: float) -> None:
+        """See `RaftCore.unreachable`."""
+        super().unreachable(peer, now)
+        if self.state.loss.lost and self.state.loss.without_lease is not None:
+            self._watch.lost.add((self._gid, self.state.loss.without_lease[0]))
+        self._look()
+
     def propose_many(self, items: Any, now: float) -> list[LogId | ProposalRefusal]:
         """See `RaftCore.propose_many`."""
         outcomes = super().propose_many(items, now)
@@ -260,6 +269,13 @@ class WatchedCore(RaftCore):
         self._look()
         return effects
 
+    def _lease_left_s(self) -> float:
+        """A leader that reads by no lease is checked as if it did, unless a peer has lost it: nothing else may shorten
+        the wait of its followers."""
+        if not self.state.uses_lease and (self._gid, self.state.term) in self._watch.lost:
+            return 0.0
+        return self.lease_until() - self._clock()
+
     def _check_lease(self) -> None:
         """While a leader has a lease, nobody else may be elected in a later term, the leader may not have asked
         anybody to take over, and it must have applied everything that earlier leaders acknowledged."""
@@ -272,14 +288,14 @@ class WatchedCore(RaftCore):
             wrong = "it has asked another peer to lead"
         if state.applied < role.term_start:
             wrong = f"it has applied {state.applied}, and its term starts at {role.term_start}"
-        if wrong and self._clock() < self.lease_until():
+        if wrong and self._lease_left_s() > 0:
             raise InvariantBroken(f"peer {state.me} (term {state.term}) has a lease, but {wrong}")
 
     def _check_leases_of_others(self) -> None:
         """When a leader is elected, no older leader may still have a lease by its own clock. This also holds for a
         dead one: the peers that voted did not know that it was dead."""
         for (gid, peer), other in self._watch.latest.items():
-            left_s = other.lease_until() - other._clock()
+            left_s = other._lease_left_s()
             if gid == self._gid and other.state.term < self.state.term and left_s > 0:
                 elected = f"peer {self.state.me} is elected in term {self.state.term}"
                 raise InvariantBroken(

@@ -11,7 +11,8 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     returning   a last phase of some worlds: a peer comes back while clients write
     downtime    another one: clocks are corrected, and a group is down or suspended
     outage      three more: controllers are gone, or a shard has forgotten sessions
-    rebuilding  the very last one: the controllers are lost and rebuilt, and the old ones come back
+    rebuilding  a late one: the controllers are lost and rebuilt, and the old ones come back
+    lost_leader a group of its own, at the end: connections to its leader break, and then the leader is lost
     backups     an operator makes backups during the faults, and restores one at the end
     campaign    plays many seeds
     story       shows one seed to people

@@ -96,6 +96,24 @@ async def crash_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return await crash(nemesis, rng, seconds, nemesis.leader(rng))
 
 
+@fault("cut the power of a leader", 1.5)
+async def cut_the_power(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a leader so that no connection is closed: its followers notice only that it is silent."""
+    peers = nemesis.leader(rng)
+    for group, peer in peers:
+        group.peers[peer].host._powered = False
+    return await crash(nemesis, rng, seconds, peers)
+
+
+@fault("restart with the other lease setting", 1.0)
+async def change_the_lease(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """Crash a peer, often a leader. From its next start on it reads by a lease if it did not, or the other way round."""
+    peers = nemesis.leader(rng) if rng.random() < 0.5 else nemesis.some(rng)
+    for group, peer in peers:
+        group._other_lease ^= {peer}
+    return await crash(nemesis, rng, seconds * rng.choice((0.0, 1.0)), peers)
+
+
 @fault("crash a majority", 1.0)
 async def crash_a_majority(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     """Crash a majority of a group."""
@@ -229,6 +247,36 @@ async def isolate_a_leader(nemesis: Nemesis, rng: Random, seconds: float) -> boo
     """Cut a leader off from its group, or from everybody."""
     links = {link for group, peer in nemesis.leader(rng) for link in ISOLATE.draw(group._hosts(peer), rng)}
     return await nemesis.cut(seconds, links)
+
+
+def _some_followers(group: SimGroup, leader: int, rng: Random) -> list[str]:
+    """The hosts of the leader's running followers: of all, or of any number."""
+    names = [group.names[peer] for peer in sorted(group.peers) if peer != leader]
+    return names if rng.random() < 0.5 else rng.sample(names, rng.randint(0, len(names)))
+
+
+@fault("break connections to a leader", 1.5)
+async def break_connections(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """The leader lives, and answers new dials."""
+    for group, leader in nemesis.leader(rng):
+        names = _some_followers(group, leader, rng)
+        for name in names:
+            nemesis.world.net._break(name, group.names[leader])
+        return bool(names)
+    return False
+
+
+@fault("refuse dials to a leader", 2.0)
+async def refuse_dials(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
+    """A firewall rejects followers. To them the leader looks killed, but it lives, and clients reach it. The simulated
+    sockets have no firewall."""
+    for group, leader in [] if nemesis.shape.tcp else nemesis.leader(rng):
+        names, target = _some_followers(group, leader, rng), group.names[leader]
+        troubles = [(name, f"its dials to {target} are refused") for name in names]
+        with nemesis.world.net._rejecting(names, target), nemesis.suffers("cut", troubles):
+            await trio.sleep(seconds)
+        return bool(names)
+    return False
 
 
 @fault("leave a leader with a minority", 2.0)

@@ -42,6 +42,7 @@ KINDS = (
         "pause a leader",
         "isolate a leader",
         "leave a leader with a minority",
+        "refuse dials to a leader",
         "strand a leader",
         "split",
         "one-way cut",

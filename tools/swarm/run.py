@@ -45,6 +45,7 @@ from shardkv.tools.swarm.downtime import Downtime, drawn
 from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
 from shardkv.tools.swarm.faults import draw_faults
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine, wrong_contents
+from shardkv.tools.swarm.lost_leader import PHASE, LostLeader, has_lost_leader
 from shardkv.tools.swarm.members import MemberChanges, changeable, has_members
 from shardkv.tools.swarm.nemesis import Nemesis
 from shardkv.tools.swarm.outage import Outage, outages_of
@@ -238,6 +239,7 @@ class Run:
                 await self._restores()
                 await self._rebuild()
                 await self._members()
+                await self._lost_leader()
                 self._check_end()
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
             raise self._missing(f"at {self.world.now():.0f} virtual s") from None
@@ -393,6 +395,14 @@ class Run:
             for what, step in MemberChanges(self.nemesis, rng.choice(groups), self.clients, rng).steps():
                 await self._in_time(what, step)
             await self._in_time("every key can be read and written at the new members", self._use_every_key)
+
+    async def _lost_leader(self) -> None:
+        """See `shardkv.tools.swarm.lost_leader`."""
+        if has_lost_leader(self.shape.seed):
+            phase = LostLeader(self.world, self.shape.raft, self.world.rng("lost leader"))
+            for what, step in phase.steps():
+                await self._in_time(what, step)
+            self.nemesis.happened(PHASE)
 
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]

@@ -407,7 +407,7 @@ def test_what_is_sent_to_a_dead_or_unknown_peer_is_dropped_and_a_restarted_one_i
         transport = await world.start(0)
         await old.wait_sending(transport, Envelope(0, 1, Heartbeat(1, 0)))
         broken = trio.Event()
-        transport.on_broken = broken.set
+        transport.on_broken = lambda peer: broken.set()
         await world.stop(1)
         await broken.wait()
         old.envelopes.clear()

@@ -1,0 +1,96 @@
+"""Fail-over without a time-out, when a leader's process has died.
+
+The system closes the connections of a dead process. That alone proves nothing, because a proxy or a firewall can close
+them too. So the transport dials again, and reports only if that fails. Then:
+
+1. The follower counts its leader as *lost*. It would now vote for another peer, and tells the other voters
+   (`LeaderLost`). It still follows the leader, and the leader's next message ends the loss.
+2. When a majority has lost the leader, each of them takes a turn at the pre-vote. The peer with the most complete log
+   is first, and begins at once. A peer that grants a pre-vote puts off its own turn.
+
+From there on it is an ordinary election. The election timer runs all the while. It finds a leader that is silent, or
+that was started again so fast that it answers the dial.
+
+**The rule of this module**: it only shortens the wait, and only for a leader that has said in its term that it uses no
+lease (`Heartbeat.no_lease`). Nothing but a lease depends on that wait. The follower's own settings do not matter.
+"""
+
+from __future__ import annotations
+
+from shardkv.raftlog import election, follower
+from shardkv.raftlog.messages import LeaderLost
+from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, LossReport
+from shardkv.raftlog.types import PeerId
+
+TURNS_PER_HEARTBEAT = 4
+"""The turns are so close that this many fit into `heartbeat_s`."""
+
+
+def on_unreachable(state: CoreState, peer: PeerId, now: float) -> None:
+    """The connection to `peer` broke, and a new dial has failed. This comes again for the next few dials: a last
+    message of the leader may have ended the loss, or `LeaderLost` may not have arrived."""
+    loss, role = state.loss, state.role
+    if loss.without_lease != (state.term, peer):
+        return
+    if isinstance(role, Follower) and now < role.idle_until:
+        follower.end_idle(state, role, now)
+    if not loss.lost:
+        loss.lost = True
+        state.mark("leader lost")
+    if _would_vote(state, now):
+        for voter in state.membership.voters:
+            if voter.id not in (state.me, peer):
+                state.send(voter.id, LeaderLost(state.term, state.log.last))
+    _plan_turn(state, now)
+
+
+def on_leader_lost(state: CoreState, sender: PeerId, message: LeaderLost, now: float) -> None:
+    """Another peer has lost the leader of this term. This one may find out only a moment later."""
+    state.loss.reports[sender] = LossReport(message.term, message.last, now)
+    _plan_turn(state, now)
+
+
+def _would_vote(state: CoreState, now: float) -> bool:
+    return state.electable and now >= state.quiet_until
+
+
+def _plan_turn(state: CoreState, now: float) -> None:
+    """If a majority has lost the leader, set the time of this peer's pre-vote. A peer without a state takes no turn,
+    because others can serve clients."""
+    loss = state.loss
+    if not loss.lost or loss.without_lease is None or not _would_vote(state, now) or state.needs_snapshot:
+        return
+    term, leader = loss.without_lease
+    if term != state.term:
+        return
+    others = [voter.id for voter in state.membership.voters if voter.id not in (state.me, leader)]
+    since = now - state.config.election_min_s  # the sender of an older report may have heard the leader again
+    logs = {
+        peer: one.last for peer, one in loss.reports.items() if peer in others and one.term == term and one.at > since
+    }
+    if 1 + len(logs) < state.membership.quorum:
+        return
+    # A voter that has not reported yet may be about to. It keeps the place that its number gives it.
+    own = state.log.last
+    before = sum((logs.get(peer, own), -peer) > (own, -state.me) for peer in others)
+    turn_at = now + before * state.config.heartbeat_s / TURNS_PER_HEARTBEAT
+    loss.turn_at = min(loss.turn_at, turn_at)
+
+
+def turn_due(state: CoreState) -> float:
+    """When `take_turn` must be called; infinity for never."""
+    return max(state.loss.turn_at, state.loss.gives_way_until)
+
+
+def take_turn(state: CoreState, now: float) -> None:
+    """Ask for pre-votes. If this peer has done so already, ask those again that have refused: they may have lost the
+    leader since."""
+    state.loss.turn_at = INFINITY
+    role = state.role
+    if isinstance(role, Candidate):
+        role.votes = {peer: granted for peer, granted in role.votes.items() if granted}
+        election.ask_again(state, role, now)
+    else:
+        state.mark("pre-vote without the wait")
+        if election.campaign(state, now):
+            election.campaign(state, now, pre=False)
