@@ -541,7 +541,7 @@ STRUCK_S = 4.0
 """How long a fault waits until a peer reaches its next system call or step."""
 GONE_S = 10.0
 """A peer whose disk hangs must have ended after this time, which is twice its own limit."""
-CALLS = ("fdatasync", "pwrite64", "sendto", "recvfrom", "epoll_wait", "futex")
+CALLS = ("fdatasync", "pwrite64", "write", "read", "epoll_wait", "futex")
 STEPS = ("save.begin", "save.commit", "save.done", "flush.begin", "flush.commit", "flush.done", "reply")
 
 

@@ -52,7 +52,7 @@ REFUSED = ("sendfile", "copy_file_range", "io_uring_setup", "io_setup")
 
 OPTIONS = (
     *("-f", "-qq", "-xx", "-s", str(1 << 26), "-e", "signal=none", "--seccomp-bpf"),
-    *("-e", "raw=read,readv", "-e", f"inject={','.join(REFUSED)}:error=ENOSYS"),
+    *("-e", f"inject={','.join(REFUSED)}:error=ENOSYS"),
 )
 
 _LINE = re.compile(r"(\d+) +(?:<\.\.\. (\w+) resumed>(.*)|(\w+)\((.*))", re.DOTALL)
@@ -149,7 +149,8 @@ def strace_command(trace: Path, command: Sequence[str], *, sockets: bool = False
     if strace is None:
         raise FileNotFoundError("strace is not installed: it records the system calls (Debian: apt-get install strace)")
     wanted = ",".join((*FILES, *PROCESSES, *REFUSED, *(SOCKETS if sockets else ())))
-    return [strace, *OPTIONS, "-e", f"trace={wanted}", "-o", str(trace), "--", *command]
+    without_data = "readv" if sockets else "read,readv"  # what comes from a file is not needed
+    return [strace, *OPTIONS, "-e", f"raw={without_data}", "-e", f"trace={wanted}", "-o", str(trace), "--", *command]
 
 
 def record(
@@ -478,9 +479,10 @@ class _Watcher:
         if (opened := self._process.files.get(call.descriptor())) is not None:
             opened.offset = call.result
 
-    def _on_read(self, call: Call) -> None:
+    def _on_read(self, call: Call) -> list[Action]:
         if (opened := self._process.files.get(call.descriptor())) is not None:
             opened.offset += call.result
+        return self._on_recvfrom(call) if call.name == "read" else []  # it may be a socket
 
     _on_readv = _on_read
 

@@ -131,9 +131,11 @@ def test_marks_and_sockets_are_told() -> None:
         f"1 sendto(9, {hexed('hello')}, 5, 0, NULL, 0) = 2",
         f"1 recvfrom(9, {hexed('b')}, 1, MSG_PEEK, NULL, NULL) = 1",
         f"1 recvfrom(9, {hexed('back')}, 65536, 0, NULL, NULL) = 4",
+        f"1 read(9, {hexed('more')}, 65536) = 4",
     )
     told = [step.action for step in found if step.moment is BEGIN]
-    assert told == [Mark("one\n"), Mark("two\n"), Talk(1, True, b""), Talk(1, True, b"he"), Talk(1, False, b"back")]
+    assert told[:4] == [Mark("one\n"), Mark("two\n"), Talk(1, True, b""), Talk(1, True, b"he")]
+    assert told[4:] == [Talk(1, False, b"back"), Talk(1, False, b"more")]
 
 
 def test_a_child_has_the_files_that_were_open_until_it_runs_another_program() -> None:
