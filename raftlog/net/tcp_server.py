@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from socket import MSG_PEEK
 from time import thread_time
 from typing import Any, TypeVar
@@ -694,7 +695,7 @@ class TcpServer:
         hello, role = caller
         deframer.limit_bytes = self._limits.frames_of(role).size_bytes
         if isinstance(stream, TlsStream):
-            stream.allowed_bytes = math.inf
+            stream.allowed_bytes, stream.read_raw = math.inf, partial(receive, raw)
         if hello.kind is Kind.PEER:
             self._peers.append(hello)
             self.on_peer(hello.sender, hello.address)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import re
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -61,6 +61,8 @@ class TlsStream(trio.abc.AsyncResource):
         self.certificate = certificate
         self.allowed_bytes = math.inf
         """If more than this arrives from now on, the connection is broken."""
+        self.read_raw: Callable[[], Awaitable[bytes]] = partial(raw.receive_some, READ_BYTES)
+        """Reads what has come on the connection below."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         server = context.protocol is ssl.PROTOCOL_TLS_SERVER
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server, server_hostname=name)
@@ -91,7 +93,7 @@ class TlsStream(trio.abc.AsyncResource):
             self.certificate = sha256(self._tls.getpeercert(binary_form=True) or b"").digest()
 
     async def _take_in(self) -> bool:
-        data = await self.raw.receive_some(READ_BYTES)
+        data = await self.read_raw()
         self.allowed_bytes -= len(data)
         if self.allowed_bytes < 0:
             raise trio.BrokenResourceError("TLS: too many bytes")
