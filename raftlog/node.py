@@ -10,7 +10,8 @@ Time passes only when all waiting messages are processed. Otherwise a pause of t
 leader.
 
 A leader applies and replies before it commits new entries, because clients wait for that. A follower commits first,
-because the leader waits for its acknowledgement.
+because the leader waits for its acknowledgement. While small entries follow each other, it applies several at once
+(`GATHER_BYTES`).
 """
 
 from __future__ import annotations
@@ -170,6 +171,10 @@ REPEATS_FROM_ENTRIES = 16
 ALARM_AGAIN_MS = 100
 """If a command that the state machine waits for was not applied, the next attempt comes after this time."""
 
+GATHER_BYTES, GATHER_S = 8 << 10, 0.1
+"""A follower that has just saved entries lets so many bytes of committed ones wait, at most for so long. Nobody waits for
+them, and an entry that is applied alone, with the processor's caches cold, takes several times as long."""
+
 TIME_LOOK_S = 0.25
 """A turn looks whether the group's time must be stored, if no turn and no save has done so for this long."""
 
@@ -198,6 +203,12 @@ class Node:
     `clock` is any monotonic clock in seconds that also counts suspended time. `wall_ms` is the wall time, which may
     be wrong. `fatal(exception)` is called once if the peer must exit. It may not return.
     """
+
+    _gather_bytes = GATHER_BYTES
+    _gather_until: float | None = None
+    """The backlog waits for more entries until then (`GATHER_BYTES`). None if it does not."""
+    _has_saved = False
+    """This turn has begun a save."""
 
     def __init__(
         self,
@@ -560,18 +571,21 @@ class Node:
     @property
     def has_work(self) -> bool:
         """The next turn has something to do."""
-        waits = self._inbox or self._reads or self._entries_wanted or (self._backlog.entries and self._backlog.has_work)
-        return bool(waits or (self._submitted and self._fitting(1)))
+        if self._gather_until is None and self._backlog.entries and self._backlog.has_work:
+            return True
+        return bool(self._inbox or self._reads or self._entries_wanted or (self._submitted and self._fitting(1)))
 
     def due(self) -> float:
         """When the next turn must begin at the latest, on this node's clock."""
         due = self.core.deadline()
+        if self._gather_until is not None:
+            due = min(due, self._gather_until)
         if self._machine_alarm is not None and not self._alarm_proposed and self.is_leader():
             due = min(due, self._group_clock.clock_at(self._machine_alarm.time_ms))
         return due if self.maintenance.due is None else min(due, self.maintenance.due)
 
     def _turn(self, *, timed: bool = True) -> None:
-        self._in_turn = True
+        self._in_turn, self._has_saved = True, False
         if timed or not self._backlog.entries:  # turns that others begin may follow each other closely
             self._backlog.begin_turn()
         core = self.core
@@ -592,8 +606,12 @@ class Node:
             if now >= core.deadline():
                 core.on_time(now)
         self._carry_out_all()
-        while self._backlog.entries and self._apply():
-            self._carry_out_all()
+        if not timed and self._may_gather():
+            self._gather_until = self._gather_until or self.clock() + GATHER_S
+        else:
+            self._gather_until = None
+            while self._backlog.entries and self._apply():
+                self._carry_out_all()
         self._reads.work(long=timed)
         if core.state.stalled:
             self.fatal(StorageStalled(f"a save took longer than {core.state.config.storage_stall_s} s"))
@@ -601,6 +619,14 @@ class Node:
         self._look_at_time()
         self.maintenance.work()
         self._in_turn = False
+
+    def _may_gather(self) -> bool:
+        """See `GATHER_BYTES`. A turn without a save applies all, so the next heartbeat does. No sooner would this peer
+        learn that the newest entry is committed."""
+        if not self._has_saved or not self._backlog.entries or self.rsm.waiters or self.is_leader():
+            return False
+        state = self.core.state
+        return state.log.bytes_between(state.applied, state.delivered) < self._gather_bytes
 
     def _fitting(self, most: int) -> int:
         """How many of the first `most` submitted operations may be proposed now. The others wait here. If they were
@@ -699,6 +725,7 @@ class Node:
         del self._journal[:-256]
 
     def _save(self, save: Save) -> None:
+        self._has_saved = True
         journal, self._journal = self._journal, []
         # During a flush the disk is busy, and a save on this thread would stop the event loop for long.
         submit = self.log.submit_inline if self.rsm.flushing is None else self.log.submit
@@ -833,6 +860,8 @@ class Node:
         """Stop in good order: hand over, flush, write the journal, and answer everybody who waits. Then `run`
         returns."""
         await self.hand_over()
+        self._gather_bytes = 0
+        self._ring()
         with trio.move_on_after(self.core.state.config.storage_stall_s):
             while self._backlog.entries:
                 await trio.sleep(0.005)

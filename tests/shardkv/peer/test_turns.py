@@ -16,6 +16,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Code, Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
+from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, RaftRole
 from shardkv.tools.cluster.processes import free_ports
@@ -176,6 +177,49 @@ def test_a_follower_acknowledges_new_entries_before_it_applies_older_ones() -> N
         assert node.rsm.applied == leader.node.rsm.applied
         both = [order for order in turns if "applied" in order and "sent" in order]
         assert both and all(order[0] == "sent" and order[-1] == "applied" for order in both)
+
+    simulate(body)
+
+
+async def follower_of_one_writer(world: SimWorld, value: bytes, puts: int) -> tuple[Any, Any, int]:
+    """The leader's node and a follower's, right after the last put, and in how many turns the follower has applied."""
+    world._disk_conditions = DiskConditions(at_once=True)
+    world._turns_at_once = True
+    group = SimGroup(world, 0, 3, KvMachine)
+    group.start()
+    leader: Any = group.peers[await group.wait_leader()].node
+    await trio.sleep(0.3)
+    node: Any = next(peer.node for peer in group.peers.values() if peer.node is not leader)
+    applied: list[int] = []
+    tell = node.core.applied
+    node.core.applied = lambda index: applied.append(index) or tell(index)
+    for _ in range(puts):
+        done = trio.Event()
+        leader.submit(Operation(0, 0, 0, 0, encode_command(Put(b"k", value, None))), lambda _, done=done: done.set())
+        await done.wait()
+    return leader, node, len(applied)
+
+
+@pytest.mark.parametrize(
+    ("value", "turns"), [(b"v", range(1, 20)), (bytes(GATHER_BYTES), range(50, 61))], ids=["1", "8K"]
+)
+def test_a_follower_applies_small_entries_together_and_large_ones_at_once(value: bytes, turns: range) -> None:
+    async def body(world: SimWorld) -> None:
+        leader, node, applied = await follower_of_one_writer(world, value, 60)
+        assert applied in turns
+        await trio.sleep(leader.core.state.config.heartbeat_s + 0.02)
+        assert node.rsm.applied == leader.rsm.applied
+
+    simulate(body)
+
+
+def test_a_follower_that_hears_nothing_more_applies_what_it_knows_to_be_committed() -> None:
+    async def body(world: SimWorld) -> None:
+        leader, node, _ = await follower_of_one_writer(world, b"v", 5)
+        leader.transport.send = lambda envelopes: None
+        assert node.rsm.applied.index < node.core.state.commit
+        await trio.sleep(GATHER_S + 0.02)
+        assert node.rsm.applied.index == node.core.state.commit
 
     simulate(body)
 
