@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any
 
 from shardkv.errors import Refused
-from shardkv.protocol import MAX_TTL_MS, checked_int, checked_key, checked_value
+from shardkv.protocol import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES, checked_int, checked_key, checked_value
 from shardkv.raftlog.codec import CodecError
 
 MAX_VERSION = (1 << 64) - 1
@@ -19,6 +19,8 @@ NO_TTL = "A version is no time to live: that is `ttl`"
 
 def key_bytes(key: Any) -> bytes:
     """A key as bytes. A str is encoded as UTF-8; any bytes-like object is taken as it is."""
+    if type(key) is bytes and len(key) <= MAX_KEY_BYTES:
+        return key
     if isinstance(key, str):
         try:
             key = key.encode()
@@ -29,6 +31,8 @@ def key_bytes(key: Any) -> bytes:
 
 def value_bytes(value: Any) -> bytes:
     """A value as bytes. Any bytes-like object is accepted. A str is not: only the caller knows its encoding."""
+    if type(value) is bytes and len(value) <= MAX_VALUE_BYTES:
+        return value
     return _checked(checked_value, _plain("value", value))
 
 

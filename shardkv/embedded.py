@@ -286,14 +286,11 @@ class FolderServer:
         if not self._nursery.cancel_scope.cancel_called:
             self._nursery.start_soon(contained, work)
 
-    # --- for callers in other threads --------------------------------------------------------------------------------
+    # --- without a request -------------------------------------------------------------------------------------------
 
     def look(self, key: bytes) -> Versioned | Literal[False] | None:
-        """See `DirectKvServer.look`. To ask the loop's thread would take ten times as long."""
-        found = self._store.look(key)
-        if found is False:
-            self._check()
-        return found
+        """See `DirectKvServer.look`. A request would take ten times as long."""
+        return self._store.look(key)
 
     def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
         """See `DirectKvServer.write`. It waits for the disk, also beyond the deadline. Raises `Maybe`."""
@@ -323,14 +320,13 @@ def _unopened(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Cli
     server = FolderServer(folder)
     # No reply is ever lost, so the server need not remember this client.
     client = make_group_client(server, (str(folder),), SystemRandom(), deadline_s=deadline_s, sessions=False)
-    if not trio.lowlevel.in_trio_run():  # on Trio each call lets other tasks run
-        client.look = server.look
+    client.look = server.look
     return server, client
 
 
 def _unopened_sync(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Client]:
     server, client = _unopened(folder, deadline_s)
-    client.look, client._direct = server.look, server.write
+    client._direct = server.write
     return server, client
 
 
@@ -347,6 +343,8 @@ async def open(folder: str | os.PathLike[str], *, deadline_s: float | None = DEA
     else in it.
     """
     async with in_use(*_unopened(_place(folder), deadline_s)) as client:
+        if trio.lowlevel.in_trio_run():
+            client._before_look = trio.lowlevel.checkpoint
         yield client
 
 

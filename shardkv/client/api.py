@@ -147,6 +147,8 @@ class Client:
         self._run: Runner = run_here
         self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
+        self._before_look: Callable[[], Awaitable[None]] | None = None
+        """On Trio, each call lets other tasks run, and can be cancelled."""
         self._direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
         """Commits a write in the caller's thread, which waits for the disk (`open_sync`). None: send it to the server."""
         self._first: FirstAttempts | None = None
@@ -183,6 +185,8 @@ class Client:
         """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
         no default. Raises `Unavailable` at the deadline."""
         raw = key_bytes(key)
+        if self._before_look is not None:
+            await self._before_look()
         found = False if self.look is None else self.look(raw)
         if found is False:
             found = get_result(await self._run_read(Method.GET, [raw], raw, deadline_s))

@@ -48,7 +48,7 @@ _Changes = list[tuple[int, bytes]]
 
 
 class DirectKvServer(KvServer):
-    """A `KvServer` with its own writer. `look` and `write` are for any thread but that of the event loop."""
+    """A `KvServer` with its own writer. Any thread may `look`, and any but that of the event loop may `write`."""
 
     def __init__(
         self,

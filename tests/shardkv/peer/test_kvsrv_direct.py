@@ -12,11 +12,13 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 import shardkv
 from shardkv import txn
@@ -97,6 +99,20 @@ def test_an_event_loop_never_commits(tmp_path: Path, run: Callable[..., Any]) ->
     finally:
         disarm_all()
     assert [thread.name for thread in threads] == ["shardkv folder"] * 2
+
+
+@pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main())], ids=["trio", "asyncio"])
+def test_a_get_is_no_request_and_a_closed_client_says_so(tmp_path: Path, run: Callable[..., Any]) -> None:
+    async def main() -> None:
+        async with shardkv.open(tmp_path) as kv:
+            await kv.put("k", b"1")
+            with trio.testing.assert_checkpoints() if trio.lowlevel.in_trio_run() else nullcontext():
+                assert await kv.get("k") == (b"1", 1)
+            assert kv.requests_sent == 1
+        with pytest.raises(RuntimeError, match="closed"):
+            await kv.get("k")
+
+    run(main)
 
 
 def test_both_ways_store_the_same_bytes(tmp_path: Path) -> None:
