@@ -106,7 +106,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
             and now >= state.quiet_until
         )
         if grant:
-            state.loss.gives_way_until = now + state.config.heartbeat_s
+            _give_way(state, sender, message, now)
         state.send(sender, VoteReply(message.term if grant else state.term, grant, pre=True))
         return
     free = state.vote is None or state.vote == sender
@@ -131,6 +131,17 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     state.reset_election_timer(now)
     behind = state.log.last < message.last and state.committed_level > FIRST_LEVEL
     state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
+
+
+def _give_way(state: CoreState, sender: PeerId, message: RequestVote, now: float) -> None:
+    """This peer grants a pre-vote. After a lost leader, two turns may overlap (`shardkv.raftlog.failover`). If both peers
+    won their pre-votes they could split the vote, so the one that was to be later withdraws."""
+    state.loss.gives_way_until = now + state.config.heartbeat_s
+    role = state.role
+    is_later = (state.log.last, -state.me) < (message.last, -sender)
+    if state.loss.lost and isinstance(role, Candidate) and role.pre and is_later:
+        state.mark("pre-vote withdrawn")
+        state.follow(None, now)
 
 
 def on_vote_reply(state: CoreState, sender: PeerId, message: VoteReply, now: float) -> bool:

@@ -6,7 +6,7 @@ them too. So the transport dials again, and reports only if that fails. Then:
 1. The follower counts its leader as *lost*. It would now vote for another peer, and tells the other voters
    (`LeaderLost`). It still follows the leader, and the leader's next message ends the loss.
 2. When a majority has lost the leader, each of them takes a turn at the pre-vote. The peer with the most complete log
-   is first, and begins at once. A peer that grants a pre-vote puts off its own turn.
+   is first, and begins at once. A peer that grants a pre-vote puts off its own turn, or withdraws from it.
 
 From there on it is an ordinary election. The election timer runs all the while. It finds a leader that is silent, or
 that was started again so fast that it answers the dial.

@@ -79,6 +79,12 @@ def test_the_next_peer_has_its_turn_if_the_first_one_is_down() -> None:
     assert leaders(script) == [(2, 3)] and asked(script) == [2]
 
 
+def test_turns_that_overlap_do_not_split_the_vote() -> None:
+    script = led()
+    script.run(f"crash 0\n{BOTH_LOSE}\npass 0.03\nlook 2\nlook 1\ndeliver 2->1\ndeliver all")
+    assert leaders(script) == [(1, 3)] and asked(script) == [1, 2]
+
+
 def test_a_peer_that_has_granted_a_pre_vote_leaves_time_for_a_slow_disk() -> None:
     script = led()
     script.run(f"crash 0\nauto off\n{BOTH_LOSE}")
