@@ -94,8 +94,11 @@ def dumps(value: Any) -> bytes:
 
 
 def dumps_numbers(numbers: Sequence[int]) -> bytes:
-    """The same as `dumps` for an array of numbers from 0 to 2^64 - 1, in half the time."""
-    return b"".join([head(4, len(numbers)), *[head(0, number) for number in numbers]])
+    """The same as `dumps` for a short array of numbers from 0 to 2^64 - 1, in a third of the time."""
+    data = head(4, len(numbers))
+    for number in numbers:
+        data += _BYTES[number] if number < 24 else head(0, number)
+    return data
 
 
 _BYTES = [bytes((byte,)) for byte in range(256)]

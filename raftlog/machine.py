@@ -84,13 +84,13 @@ def decode_operations(data: bytes) -> list[Operation]:
 
 def operation_of(item: Any) -> Operation:
     """One operation, as it is in a request: without a token. Raises `CodecError`."""
-    client, seq, acked_below, as_of, command = array(item, 5)
+    client, seq, acked_below, as_of, command = item if type(item) is list and len(item) == 5 else array(item, 5)
     if (
         type(client) is type(seq) is type(acked_below) is type(as_of) is int
         and 0 <= client | seq | acked_below | as_of < _NUMBERS
         and type(command) is bytes
     ):
-        return Operation(client, seq, acked_below, as_of, command)
+        return tuple.__new__(Operation, item)  # in half the time of the constructor
     raise CodecError(f"no operation: {shown(item)}")
 
 

@@ -128,14 +128,15 @@ class Session:
         """Remember the reply to an operation, and drop the replies that the client has acknowledged. Returns the numbers
         of those that have a row of their own."""
         self.last_tick = tick
-        self.acked_below = acked_below = max(self.acked_below, op.acked_below)
-        replies = self.replies
+        if op.acked_below > self.acked_below:
+            self.acked_below = op.acked_below
+        acked_below, replies = self.acked_below, self.replies
         apart = []
         while replies and replies[0][0] < acked_below:
-            if type(replies[0][1]) is int and replies[0][1] != GONE:
-                apart.append(replies[0][0])
-            del replies[0]
-        if replies:
+            seq, old = replies.pop(0)
+            if type(old) is int and old != GONE:
+                apart.append(seq)
+        if replies and op.seq < replies[-1][0]:
             insort(replies, (op.seq, reply), key=_SEQ)
         else:
             replies.append((op.seq, reply))
@@ -258,16 +259,17 @@ class Sessions:
     def apply(self, op: Operation, at: AppliedAt) -> bytes:
         """Apply one operation of the entry at `at`, and return the encoded reply."""
         machine, txn = self._machine, self._txn
-        scope = machine.scope(txn, op.command) if op.client else None
-        if scope is None or (at.level < LEVEL and self._knows and not self._knows(txn, op.command, at.level)):
+        client, command = op.client, op.command
+        scope = machine.scope(txn, command) if client else None
+        if scope is None or (at.level < LEVEL and self._knows and not self._knows(txn, command, at.level)):
             self.settle()  # the command may read or change what is in memory
-            return machine.apply(txn, op.command, at, None)
+            return machine.apply(txn, command, at, None)
         counted = self._counters.get(scope) or counters(txn, scope)
-        key = scope + u64(op.client)
+        key = scope + client.to_bytes(_CLIENT_BYTES, "big")
         row = self._changed.get(key) or self._read(key)
         verdict = judge(counted, None if row is None else row.session, op)
         if verdict is None:
-            reply = machine.apply(txn, op.command, at, counted.tick + 1)
+            reply = machine.apply(txn, command, at, counted.tick + 1)
             if row is None:
                 row = self._begin(scope, key, counted)
             counted.tick += 1
@@ -380,7 +382,8 @@ def judge(found: Counters, session: Session | None, op: Operation) -> Replay | S
         for seq, reply in session.replies:
             if seq == op.seq:
                 return SessionRefusal.EXPIRED if reply == GONE else Replay(reply)
-        acked_below = max(acked_below, session.acked_below)
+        if session.acked_below > acked_below:
+            acked_below = session.acked_below
     if op.as_of < horizon:
         return SessionRefusal.EXPIRED
     if op.seq < acked_below:

@@ -554,30 +554,30 @@ def _plain_put(data: bytes) -> Put | None:
     """The command, if it is a put for any version, as nearly all are. This takes a quarter of the usual time. Everything
     else gives None."""
     last = len(data) - 1
-    if data[:2] == b"\x84\x01" and data[last] == 0xF6:  # an array of 4 that begins with 1, and null at the end
-        key, at = _bytes_at(data, 2)
-        if at < last and len(key) <= MAX_KEY_BYTES:
-            value, at = _bytes_at(data, at)
-            if at == last:
-                return Put(key, value)
-    return None
+    if (
+        data[:2] != b"\x84\x01" or last < 4 or data[last] != 0xF6
+    ):  # an array of 4 that begins with 1, and ends with null
+        return None
+    head = data[2]
+    begin, end = (3, head - 0x3D) if 0x40 <= head < 0x58 else _bytes_at(data, 2)
+    if end >= last or end - begin > MAX_KEY_BYTES:
+        return None
+    value_begin, value_end = _bytes_at(data, end)
+    # `tuple.__new__` takes half the time of the constructor.
+    return tuple.__new__(Put, (data[begin:end], data[value_begin:last], None)) if value_end == last else None
 
 
-def _bytes_at(data: bytes, at: int) -> tuple[bytes, int]:
-    """The bytes that are encoded at `at`, and where they end. For another type, and for more than 64 KiB, the result is
-    empty, and the end is that of `data`."""
+def _bytes_at(data: bytes, at: int) -> tuple[int, int]:
+    """Where the bytes begin and end that are encoded at `at`. For another type, and for more than 64 KiB, the end is that of
+    `data`."""
     head = data[at]
     if 0x40 <= head < 0x58:
-        begin, end = at + 1, at + head - 0x3F
-    elif head == 0x58:
-        begin = at + 2
-        end = begin + data[at + 1]
-    elif head == 0x59:
-        begin = at + 3
-        end = begin + int.from_bytes(data[at + 1 : begin], "big")
-    else:
-        return b"", len(data)
-    return data[begin:end], end
+        return at + 1, at + head - 0x3F
+    if head == 0x58:
+        return at + 2, at + 2 + data[at + 1]
+    if head == 0x59:
+        return at + 3, at + 3 + int.from_bytes(data[at + 1 : at + 3], "big")
+    return at, len(data)
 
 
 def _build(items: list[Any]) -> Command:

@@ -189,26 +189,37 @@ class VersionedMachine:
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`. The reply is encoded."""
-        _, found, shard = self._decode(txn, command)
+        last = self._last
+        _, found, shard = last if last[0] is command else self._decode(txn, command)
+        work = versioned.APPLY.get(type(found))
+        if work is None:
+            return self._apply_other(txn, command, found, at)
+        is_transaction = type(found) is Transact
+        if is_transaction and at.level < LEVEL and not self._knows(txn, command, at.level):
+            return dumps(error(Code.BAD_REQUEST, f"level {at.level} does not have this step: run `shardkv upgrade`"))
+        contents = self._changing.get(shard)
+        if contents is None:
+            begun = self._begin(txn, shard)
+            if isinstance(begun, ShardRecord):
+                return dumps(wrong_group(begun))
+            contents = begun
+        before = contents.changes
+        reply = work(txn, contents, found, at.time_ms + contents.ahead_ms)
+        if self.watchers is not None and self.watchers.waiting and contents.changes != before:
+            self._tell(shard, contents, contents.changes - before)
+        if contents.next_expiry_ms - contents.ahead_ms < self._next_expiry_ms:
+            self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
+        if tick is not None:
+            reply.append(tick)
+        if not is_transaction:
+            return dumps_numbers(reply)
+        return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+
+    def _apply_other(self, txn: WriteTxn, command: bytes, found: Command | CodecError, at: AppliedAt) -> bytes:
+        """Apply bytes that are not a command on keys."""
         if isinstance(found, CodecError):
             return dumps(bad_request(found))
-        if at.level < LEVEL and not self._knows(txn, command, at.level):
-            return dumps(error(Code.BAD_REQUEST, f"level {at.level} does not have this step: run `shardkv upgrade`"))
-        if isinstance(found, KeyCommand):
-            contents = self._changing.get(shard) or self._begin(txn, shard)
-            if isinstance(contents, ShardRecord):
-                return dumps(wrong_group(contents))
-            before = contents.changes
-            reply = versioned.APPLY[type(found)](txn, contents, found, at.time_ms + contents.ahead_ms)
-            if contents.changes != before:
-                self._tell(shard, contents, contents.changes - before)
-            if contents.next_expiry_ms - contents.ahead_ms < self._next_expiry_ms:
-                self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
-            if tick is not None:
-                reply.append(tick)
-            if type(found) is not Transact:
-                return dumps_numbers(reply)
-            return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+        assert not isinstance(found, KeyCommand), "those are in `versioned.APPLY`"
         epoch = split_epoch(command)[0]
         if at.level < OPERATIONS_LEVEL and (
             epoch or isinstance(found, ListShards)
@@ -541,13 +552,17 @@ class VersionedMachine:
 
     def _decode(self, txn: ReadTxn, data: bytes) -> tuple[bytes, Command | CodecError, int]:
         """`data`, its command, and the shard of the command's key."""
-        if self._last[0] is not data:
+        last = self._last
+        if last[0] is not data:
             command: Command | CodecError
             shard = 0
             try:
                 command = decode_command(data)
-                if isinstance(command, Transact):
-                    shard, *others = {shard_of(key, self.shard_count(txn)) for key in command.keys}
+                if type(command) is Put:
+                    shard = shard_of(command.key, self.shard_count(txn))
+                elif isinstance(command, Transact):
+                    shards = self.shard_count(txn)
+                    shard, *others = {shard_of(key, shards) for key in command.keys}
                     if others:
                         raise KeysInSeveralShards(
                             "the keys of a transaction must be in one shard: give them the same {tag}"
@@ -556,8 +571,8 @@ class VersionedMachine:
                     shard = shard_of(command.key, self.shard_count(txn))
             except CodecError as problem:
                 command = problem
-            self._last = data, command, shard
-        return self._last
+            last = self._last = data, command, shard
+        return last
 
 
 def wrong_group(record: ShardRecord) -> list[Any]:

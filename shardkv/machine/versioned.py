@@ -54,7 +54,6 @@ from shardkv.protocol import (
     ExpireStep,
     ExpiryStep,
     GetStep,
-    KeyCommand,
     Put,
     SetStep,
     Step,
@@ -81,6 +80,8 @@ _VERSION = Struct(">Q")
 _TIMED = Struct(">QQ")
 _EXPIRES = 1 << 63
 _KEY_LENGTH = Struct(">H")
+_NO_ROW = blake2b(digest_size=16)
+"""To copy it is faster than to make a new one."""
 
 
 # --- rows ------------------------------------------------------------------------------------------------------------
@@ -96,8 +97,9 @@ class StoredRow(NamedTuple):
 
 def row_hash(key: bytes, payload: bytes) -> int:
     """The part of a row in its shard's hash."""
-    digest = blake2b(b"".join((_KEY_LENGTH.pack(len(key)), key, payload)), digest_size=16).digest()
-    return int.from_bytes(digest, "big")
+    digest = _NO_ROW.copy()
+    digest.update(_KEY_LENGTH.pack(len(key)) + key + payload)
+    return int.from_bytes(digest.digest(), "big")
 
 
 def encode_row(version: int, value: bytes, expires_ms: int = 0) -> bytes:
@@ -119,10 +121,10 @@ def decode_row(scope: bytes, key: bytes, payload: bytes) -> StoredRow:
 
 def version_of(scope: bytes, key: bytes, payload: bytes) -> int:
     """The version in a stored row. Raises `CorruptRecord`."""
-    if len(payload) < _VERSION.size:
+    if len(payload) < VERSION_BYTES:
         raise CorruptRecord(ROWS, scope + key, f"a row of {len(payload)} bytes")
     version: int = _VERSION.unpack_from(payload)[0]
-    return version & ~_EXPIRES
+    return version if version < _EXPIRES else version - _EXPIRES
 
 
 def is_row(payload: bytes, most: int) -> bool:
@@ -173,25 +175,24 @@ class Contents:
 
     def count(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """The row of a key has changed. None stands for no row."""
-        if new is not None:
+        if new is not None and old is not None:
+            self.size += len(new) - len(old)
+            self.hash += row_hash(key, new) - row_hash(key, old)
+        elif new is not None:
             self.rows += 1
             self.size += len(key) + len(new) - VERSION_BYTES
             self.hash += row_hash(key, new)
-        if old is not None:
+        elif old is not None:
             self.rows -= 1
             self.size -= len(key) + len(old) - VERSION_BYTES
             self.hash -= row_hash(key, old)
 
     def record(self) -> ShardRecord:
         """The shard's record with the present counts."""
-        return self._before._replace(
-            rows=self.rows,
-            size=self.size,
-            hash=self.hash % HASH_MODULUS,
-            changes=self.changes,
-            removed=self.removed,
-            time_ms=self.time_ms,
-        )
+        state, num, incarnation, _, _, _, gid, addresses, position, _, _, _, ahead_ms, floor = self._before
+        held = self.rows, self.size, self.hash % HASH_MODULUS
+        counts = self.changes, self.removed, self.time_ms
+        return ShardRecord(state, num, incarnation, *held, gid, addresses, position, *counts, ahead_ms, floor)
 
     # --- changes -----------------------------------------------------------------------------------------------------
 
@@ -249,7 +250,7 @@ def put(txn: WriteTxn, contents: Contents, command: Put, now_ms: int) -> list[An
     if expected is not None and expected != current:
         return [int(Code.VERSION), current] if current else [int(Code.NO_KEY)]
     version = max(current or contents.removed, contents.floor) + 1
-    contents.replace(txn, key, old, encode_row(version, value))
+    contents.replace(txn, key, old, _VERSION.pack(version) + value)
     contents.changed(key)
     return [_OK, version]
 
@@ -459,7 +460,7 @@ def transact(txn: WriteTxn, contents: Contents, command: Transact, now_ms: int) 
     return [_OK, [holds, *results]]
 
 
-APPLY: dict[type[KeyCommand], Callable[..., list[Any]]] = {Put: put, Delete: delete, Transact: transact}
+APPLY: dict[type, Callable[..., list[Any]]] = {Put: put, Delete: delete, Transact: transact}
 """The function for each command of clients."""
 
 

@@ -58,7 +58,8 @@ ARGUMENT_BYTES = 1 << 10
 """No argument of a read is longer."""
 
 # Python 3.11 takes long to find the member of an enum.
-_GET, _WATCH, _MOVE = Method.GET, Method.WATCH, Method.MOVE
+_GET, _WATCH, _WRITE, _MOVE = Method.GET, Method.WATCH, Method.WRITE, Method.MOVE
+_ADMIN = Role.ADMIN
 
 _EXPIRE = own(encode_command(Expire()))
 
@@ -93,7 +94,7 @@ class Gate:
             self._sink(requests)
 
     def _lets_in(self, request: Request, role: Role) -> bool:
-        needed = self._needs.get(request.method, Role.ADMIN)
+        needed = self._needs.get(request.method, _ADMIN)
         if role < needed:
             why = f"this call needs the role {needed.name.lower()}, and the token gives {role.name.lower()}"
             request.reply(error(Code.DENIED, why))
@@ -231,7 +232,7 @@ class GroupServer:
             operation = operation_of(request.args)
             if len(operation.command) > COMMAND_BYTES_MAX:
                 raise CodecError(f"a command of {len(operation.command)} bytes; at most {COMMAND_BYTES_MAX}")
-            if request.method == Method.WRITE and self.machine.moves_shards(operation.command):
+            if request.method == _WRITE and self.machine.moves_shards(operation.command):
                 raise CodecError("a command that moves shards is sent as MOVE")
         except CodecError as problem:
             request.reply(bad_request(problem))
@@ -246,9 +247,9 @@ class GroupServer:
 
     def encode(self, outcome: OperationOutcome) -> Any:
         """The reply for the outcome of a write."""
+        if isinstance(outcome, Applied):  # `match` takes five times as long
+            return self.machine.for_client(outcome.reply)
         match outcome:
-            case Applied(reply=reply):
-                return self.machine.for_client(reply)
             case NotLeader(leader):
                 return self.not_leader(leader)
             case NotTaken(why=Shortage.NO_SPACE):

@@ -185,7 +185,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.peer.server",
-                "            if request.method == Method.WRITE and self.machine.moves_shards(operation.command):\n",
+                "            if request.method == _WRITE and self.machine.moves_shards(operation.command):\n",
                 "            if False:\n",
             ),
         ),
