@@ -125,6 +125,10 @@ class WatchedMachine(GroupMachine):
         self._applied_ms = 0
         self._level = 0
 
+    def unwatched(self) -> GroupMachine:
+        """A new machine for the same group, for entries that may never be committed."""
+        return GroupMachine(self._shards)
+
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`."""
         reply = super().apply(txn, command, at, tick)

@@ -25,6 +25,7 @@ from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE
 from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.swarm.ledger import WatchedMachine
 
 PAUSE_S = 0.004
 """The pause between two writes, in seconds."""
@@ -130,7 +131,9 @@ class Returning:
         if initial.needs_snapshot or self.peer in self.group._damaged:
             return peak
         writer = SimWriter(MemoryEngine(state), lambda delay_s, act: act(), Random(0), _raise)
-        rsm = Rsm(self.group._machine(), writer, sessions_max=self.group._sessions_max)
+        machine = self.group._machine()  # the end of the log may be truncated later, so the ledger must not see it
+        machine = machine.unwatched() if isinstance(machine, WatchedMachine) else machine
+        rsm = Rsm(machine, writer, sessions_max=self.group._sessions_max)
         entries = LogView(initial.base, initial.base_membership, initial.entries)
         for entry in initial.entries[initial.applied.index - initial.base.index :]:
             rsm.apply((entry,), entries.membership_at)

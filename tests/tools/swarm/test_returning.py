@@ -7,12 +7,16 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.protocol import Put, encode_command
 from shardkv.raftlog import leadership
+from shardkv.raftlog.machine import plain
 from shardkv.raftlog.messages import SnapshotSpace
 from shardkv.raftlog.snapshot import SnapshotReceiver
 from shardkv.raftlog.state import CoreState, Progress, SendMode
+from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
+from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
 from shardkv.tools.swarm.returning import Returning
 
 
@@ -52,6 +56,29 @@ def test_it_needs_one_snapshot_and_then_the_log(small_disk: bool) -> None:
 
 def test_the_small_disk_has_room_for_what_the_peer_has_in_its_own_log() -> None:
     assert come_back(small_disk=True, passing_bytes=8000)["snapshot wanted"] == 1
+
+
+def test_the_ledger_does_not_see_a_write_that_only_the_returning_peer_has() -> None:
+    ledger = Ledger(exactly_once=True, strict=True)
+
+    async def body(world: SimWorld) -> None:
+        cluster = SimCluster(world, shards=1, machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger))
+        await cluster._set_up(cluster._controller().controller)
+        group = cluster.group(1)
+        leader = await group.wait_leader()
+        followers = group.names.keys() - {leader}
+        group.crash(*followers)
+        group.peers[leader].node.submit(plain(encode_command(Put(b"k", b"never committed", None))), lambda _: None)
+        await trio.sleep(0.1)
+        group.crash(leader)
+        group.start(*followers)
+        await group.wait_leader()
+        await trio.sleep(2.0)  # a new leader lets nobody drop its state
+        with trio.fail_after(5):
+            await Returning(world, group, leader, small_disk=True).run()
+
+    simulate(body)
+    assert not ledger.versions
 
 
 @pytest.mark.slow
