@@ -274,11 +274,23 @@ async def stop_warning(cluster: LocalCluster, name: str) -> str:
     except Denied as refusal:
         if not cluster.manifest.local:
             raise
-        return f"it is not known whether group {gid} can serve without {name}: {refusal}"  # a signal needs no token
-    if all(row["peer"] != peer for row in running(group.members)) or group.survives(stopped=peer) >= 0:
+        return _not_known(gid, peer, str(refusal))  # a signal needs no token
+    return _warning_without(group, peer)
+
+
+def _warning_without(group: GroupHealth, peer: int) -> str:
+    if group.survives(stopped=peer) >= 0:
         return ""
-    working = len(group.working - {peer})
-    return f"without {name}, only {working} of the {len(group.voters)} voters of group {gid} work: it cannot serve"
+    if refusal := next((row["denied"] for row in group.members if row["denied"]), ""):  # they may work all the same
+        return _not_known(group.gid, peer, refusal)
+    if all(row["peer"] != peer for row in running(group.members)):
+        return ""
+    name, working, voters = peer_name(group.gid, peer), len(group.working - {peer}), len(group.voters)
+    return f"without {name}, only {working} of the {voters} voters of group {group.gid} work: it cannot serve"
+
+
+def _not_known(gid: int, peer: int, why: str) -> str:
+    return f"it is not known whether group {gid} can serve without {peer_name(gid, peer)}: {why}"
 
 
 def refuse_if_needed(group: GroupHealth, peer: int) -> None:

@@ -21,9 +21,10 @@ from shardkv.errors import Refused
 from shardkv.peer.members import find_members
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import judge as judge_history
+from shardkv.tools.cluster.health import judge_group
 from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, UpReport
-from shardkv.tools.cluster.members import add_peer, remove_peer
-from shardkv.tools.cluster.peer_calls import controller_client, network
+from shardkv.tools.cluster.members import _warning_without, add_peer, remove_peer
+from shardkv.tools.cluster.peer_calls import controller_client, network, peer_row
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.renewal import renew_controllers
 from shardkv.tools.cluster.settings import read_settings, share_token
@@ -339,3 +340,9 @@ def test_controllers_go_from_3_to_5_to_7_to_3_under_load_and_kills(cluster: Loca
     trio.run(cluster.down)
     verdict = judge([cluster.folder])
     assert verdict.result == "fine", verdict.findings
+
+
+@pytest.mark.parametrize(("denied", "start"), [("a wrong token", "it is not known whether group 1"), (None, "")])
+def test_a_stop_is_not_called_safe_if_only_other_groups_take_the_token(denied: str | None, start: str) -> None:
+    rows = [peer_row(1, peer, f"127.0.0.1:{peer + 1}", None, denied) for peer in range(3)]
+    assert _warning_without(judge_group(1, rows), 0).partition(" can ")[0] == start
