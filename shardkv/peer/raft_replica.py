@@ -146,16 +146,7 @@ class RaftReplica(Replica):
             disk_ids = read_disk_ids(txn, disk.initial.hard.mode)
         self._report_recovered(disk.initial, config_of)
         rng = Random(SystemRandom().getrandbits(128))  # a follower draws a timeout for each message
-        self._transport = TcpTransport(
-            settings.cluster,
-            settings.gid,
-            settings.peer,
-            settings.incarnation,
-            settings.dialled(),
-            rng,
-            settings.secret,
-        )
-        self._transport.on_trouble, self._transport.address = self.trouble, self.book.peers[settings.peer]
+        self._transport = self._new_transport(rng)
         self.node = Node(
             RaftCore(settings.peer, settings.config, disk.initial, rng, boot_clock()),
             self.rsm,
@@ -179,6 +170,20 @@ class RaftReplica(Replica):
         self._members = MemberWatch(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
         )
+
+    def _new_transport(self, rng: Random) -> TcpTransport:
+        settings = self.settings
+        transport = TcpTransport(
+            settings.cluster,
+            settings.gid,
+            settings.peer,
+            settings.incarnation,
+            settings.dialled(),
+            rng,
+            settings.secret,
+        )
+        transport.on_trouble, transport.address = self.trouble, self.book.peers[settings.peer]
+        return transport
 
     def _report_recovered(self, initial: InitialState, config_of: ConfigOf) -> None:
         for text in initial.repaired:

@@ -119,7 +119,11 @@ def chaos(
     plan = _plan(minutes, cycles, seed, faults, clients, not no_moves, (peers, groups, replicas))
     if servers is not None and bulk:
         fail("--bulk is for shardkv itself, not for --system", USAGE)
-    plan = replace(plan, bulk_bytes_s=1e6 * bulk, system=servers)
+    _run(replace(plan, bulk_bytes_s=1e6 * bulk, system=servers), report, as_json)
+
+
+def _run(plan: ChaosPlan, report: Path | None, as_json: bool) -> None:
+    """Play it in an empty folder, tell the outcome, and exit with its code."""
     folder = report or Path(f"chaos-{plan.seed}")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         fail(f"{folder} is not empty: name another --report", USAGE)
