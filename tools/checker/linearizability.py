@@ -49,7 +49,8 @@ def check_history(history: Iterable[Op], model: Model | None = None) -> None:
     """Raise `HistoryBroken` unless the history is linearizable. That means: there is an order of all operations that
     explains every answer, and an operation that ended before another one began also comes before it.
 
-    `model` says what the object does; without one these are keys with values and versions, as in shardkv."""
+    `model` says what the object does; without one these are keys with values and versions, as in shardkv. An empty history
+    passes, so also assert that your clients got answers."""
     verdict = judge(history, model)
     if verdict.verdict != "ok":
         raise HistoryBroken(verdict)

@@ -129,7 +129,7 @@ def described(totals: Totals) -> str:
 @click.option("--replicas", type=int, help="Peers of each shard group.  [default: as in the backup]")
 @click.option("--shards", type=click.IntRange(1, 1 << 14), help="Shards.  [default: as in the backup]")
 @click.option("--folder", "store", type=FOLDER, metavar="FOLDER", help="Make a folder for `shardkv.open`, no cluster.")
-@click.option("--tokens", is_flag=True, help="Also restore the tokens of `token add`, even those withdrawn since.")
+@click.option("--tokens", is_flag=True, help="Also restore the tokens of `token add`, even those removed since.")
 @click.option(
     "--above",
     type=click.IntRange(0, 1 << 62),
