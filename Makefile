@@ -20,7 +20,7 @@ ARGS ?=
 # Which tests `make test` runs. `make scenarios` plays the labs' tests, in more variants than pytest.
 TESTS = not system and not scenario and not slow
 
-# Which tests `make test-system` runs. CI leaves out the long ones.
+# Which tests `make test-system` runs.
 SYSTEM_TESTS ?= system
 
 # Of `make simulate`: how many fixed seeds, and for how many minutes new ones (0: none).
@@ -31,6 +31,9 @@ BUGS ?= yes
 
 # Of `make scenarios`: only those whose title has this.
 SCENARIOS ?=
+
+# What `make docs` needs has a folder of its own, so that tests can run meanwhile.
+DOCS_PACKAGES := .venv/docs
 
 # The folders with modules that `make fast` compiles.
 COMPILED := store raftlog shardkv
@@ -80,9 +83,11 @@ test-system: setup ## Run the tests that need more of the machine; as root, inst
 test-release: check test-slow test-system ## Everything that a release must pass, also what is too slow for .ci/run
 
 docs: setup ## Build all pages as a site: build/docs/index.html
-	@$(PY) -c "import furo, myst_parser" 2>/dev/null || \
-		"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore --editable ".[docs]"
-	$(PY) -m sphinx -q -E -W --keep-going -c docs . build/docs
+	@PYTHONPATH=$(DOCS_PACKAGES) $(PY) -c "import furo, myst_parser" 2>/dev/null || \
+		"$$(readlink -f $(PY))" -m pip -qq install --root-user-action=ignore --upgrade --no-compile \
+		--no-warn-conflicts --target $(DOCS_PACKAGES) \
+		$$($(PY) -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['optional-dependencies']['docs'])")
+	PYTHONPATH=$(DOCS_PACKAGES) $(PY) -m sphinx -q -E -W --keep-going -c docs . build/docs
 
 check: lint types test smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds
 
