@@ -12,6 +12,7 @@ import pytest
 
 from shardkv.compiled import libraries
 from shardkv.tools.cluster.settings import share_token
+from tests.garbage import without_collections
 from tests.tidy_rules import LINKED
 
 share_token()
@@ -29,6 +30,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--damaged-files", type=int, default=240, help="how many damaged files are inspected")
     parser.addoption("--rewrite-scripts", action="store_true", help="write the golden scripts' output anew")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    with without_collections():
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)

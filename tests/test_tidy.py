@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests import layer_rules, tidy_rules
+from tests.garbage import without_collections
 from tests.layer_rules import click_is_only_in_the_command_line, layers_are_kept, no_import_circles
 from tests.tidy_rules import (
     FILE_LINES_MAX,
@@ -41,7 +42,10 @@ Files = dict[str, str]
 
 @pytest.fixture(scope="module")
 def checkout() -> Tree:
-    return Tree(CHECKOUT)
+    tree = Tree(CHECKOUT)
+    with without_collections():
+        assert all(source.nodes for source in tree.sources)
+    return tree
 
 
 def name_of(rule: Rule) -> str:

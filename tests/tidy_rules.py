@@ -156,6 +156,8 @@ class Source:
 
     def _imports(self) -> Iterator[Import]:
         for node in self.nodes:
+            if not isinstance(node, (ast.Import, ast.ImportFrom, ast.Call)):  # much faster than three patterns
+                continue
             match node:
                 case ast.Import(names=names):
                     for alias in names:
@@ -249,6 +251,7 @@ def there_is_one_import_name(tree: Tree) -> list[str]:
     count too: they start processes, plant bugs and patch modules."""
     modules = {source.module.removeprefix("shardkv.") for source in tree.houses if source.top in LINKED}
     named = re.compile(rf"(?<![\w./-])(?:{'|'.join(LINKED)})(?:\.[a-z_]\w*)+(?!\w*\()")
+    dotted = re.compile("|".join(rf"{name}\." for name in LINKED))  # much faster, and few lines have it
     wrong = {
         (source.path, found.line): found.module
         for source in tree.sources
@@ -256,7 +259,7 @@ def there_is_one_import_name(tree: Tree) -> list[str]:
         if found.top in LINKED
     }
     for path, number, line in tree.texts():
-        for name in named.findall(line):
+        for name in named.findall(line) if dotted.search(line) else ():
             if ".".join(name.split(".")[:2]) in modules and not path.startswith(OLD_IMPORT_NAMES):
                 wrong[path, number] = name
     return [f"{path}:{line}: {name} without `shardkv.`" for (path, line), name in wrong.items()]
@@ -444,6 +447,8 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 def functions(node: ast.AST, prefix: str = "") -> Iterator[tuple[str, Function]]:
     for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.expr):  # no statement is inside of it
+            continue
         name = prefix
         if isinstance(child, Function | ast.ClassDef):
             name = f"{prefix}.{child.name}" if prefix else child.name

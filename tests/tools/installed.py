@@ -137,7 +137,8 @@ def install_release(folder, release):
         pytest.skip(f"this checkout does not have the commit {release}")
     make_environment(folder)
     source = f"git+file://{CHECKOUT}@{release}"
-    subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", "--no-deps", source], check=True)
+    options = ("--no-deps", "--no-build-isolation", "--no-compile")  # we have setuptools, and use few modules
+    subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", *options, source], check=True)
     return folder / "bin/python"
 
 

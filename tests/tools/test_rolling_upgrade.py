@@ -164,7 +164,9 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize(("commit", "level"), [("e46a157", 2), ("1c59ec7", 3), ("0df18e5", 4)])
+@pytest.mark.parametrize(
+    ("commit", "level"), [("e46a157", 2), pytest.param("1c59ec7", 3, marks=pytest.mark.long), ("0df18e5", 4)]
+)
 def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, level):
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
     old, new = Program(install_release(tmp_path / "old", commit), folder), Program(sys.executable, folder)

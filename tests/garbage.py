@@ -1,0 +1,14 @@
+"""Python looks for cycles again and again while many objects are made. If they all stay, that is wasted."""
+
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def without_collections() -> Iterator[None]:
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
