@@ -15,13 +15,13 @@ from shardkv.tools.swarm.members import MemberChanges
 from shardkv.tools.swarm.shape import draw
 
 LIMIT_S = 5.0
-ROWS = 80
+PUTS = 80
 DISK = DiskConditions(commit_s=(0.09, 0.1), announce_s=(0.001, 0.002))
 
 
 def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float:
-    """How long it takes, in a group whose log has an entry for each row."""
-    shape = replace(draw(1), groups=1, replicas=1, shards=1, rows=ROWS, value_bytes=20, clients=0, disk=DISK, raft=raft)
+    """How long it takes, in a group whose log has an entry for each put."""
+    shape = replace(draw(1), groups=1, replicas=1, shards=1, rows=0, clients=0, disk=DISK, raft=raft)
     shape = replace(shape, limits=NodeLimits(batch_operations=1), upgrade=False, forming=False, wrong_addresses=False)
     monkeypatch.setattr(swarm, "draw", lambda seed: shape)
     monkeypatch.setattr(swarm, "CONVERGE_S", LIMIT_S)
@@ -30,6 +30,9 @@ def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float
     async def body(world: SimWorld) -> float:
         run = swarm.Run(world, swarm.Outcome(1), invariants=False)
         await run._begin()
+        kv = run.cluster.client(own_controller=True)
+        for _ in range(PUTS):
+            await kv.put("k", b"")
         group = run.cluster._groups[1]
         assert group.peers[0].level.committed() >= OPERATIONS_LEVEL
         operator = MemberChanges(run.nemesis, group, [], world.rng("members"))
