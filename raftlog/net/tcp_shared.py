@@ -23,7 +23,7 @@ import trio
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.raftlog.net.frames import encode_batch
+from shardkv.raftlog.net.frames import encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection, disown
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.raftlog.net.tls import Stream, TlsStream
@@ -38,16 +38,20 @@ REST_S = 1.0
 class Guest:
     """A call that is made outside the loop. It has `ended` when it is `answered` with a `body`, or its connection is lost."""
 
-    __slots__ = ("answered", "began", "body", "ended", "number", "request", "sent", "wire")
+    __slots__ = ("answered", "began", "body", "ended", "number", "request", "sent", "wait_s", "wire")
 
     def __init__(self, wire: Wire) -> None:
         self.wire = wire
         self.number = next(wire.rpc._numbers)
-        self.request = b""
         self.began = 0.0
         """When it was sent, on the clock of the loop."""
         self.body: Any = None
         self.sent = self.answered = self.ended = False
+
+    def prepare(self, method: int, args: list[Any], wait_s: float) -> int:
+        """Say what to send, and how long to wait for the reply. Returns the length of the request."""
+        self.request, self.wait_s = encode_request(self.number, method, args), wait_s
+        return len(self.request)
 
     def wake(self, reader: object) -> None:
         """It has ended. This is called in any thread, and must not block. `reader` is who has read the socket."""
@@ -55,6 +59,7 @@ class Guest:
 
     def drop(self) -> None:
         """Nobody wants the reply any more. For any thread."""
+        self.ended = True
         self.wire.guests.pop(self.number, None)
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:

@@ -44,7 +44,7 @@ from shardkv.client.background import Background, Runner, loop, run_here
 from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.drivers import ThreadDriver, TrioDriver
-from shardkv.client.first_attempt import FirstAttempts
+from shardkv.client.first_attempt import FirstAttempts, ReadRequest, WriteRequest
 from shardkv.client.group_caller import Begun, GroupCaller, after_a_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.lock import Lock, SyncLock
@@ -58,13 +58,12 @@ from shardkv.client.router import (
     SingleGroupRouter,
     routing_of,
 )
-from shardkv.client.scan import Scan
+from shardkv.client.scan import Scan, page_args, page_in
 from shardkv.client.session import ClientSession, Write, encoded, get_result, read_result, result_of
 from shardkv.client.watch import Lookouts, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
 from shardkv.protocol import (
-    MAX_PAGE_BYTES,
     Check,
     Code,
     Delete,
@@ -99,7 +98,6 @@ from shardkv.replies import (
     decode_reply,
     number_of,
     outcome_of,
-    page_of,
     ttl_ms_of,
 )
 from shardkv.store.records import prefix_stop
@@ -338,24 +336,26 @@ class Client:
 
     def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
         """`_read`, from the caller's thread."""
-        if self._first is not None:
-            return self._first.read(method, args, of, self._deadline(deadline_s))
+        if (first := self._first) is not None:
+            return first.alone(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
         return self._run(partial(self._read, method, args, of, deadline_s))
 
     async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
         """`_write`, from the caller's thread."""
         if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
             return result_of(reply, number_of)
-        if self._first is not None:
-            return await self._first.write(command, encoded(command), number_of, self._deadline(deadline_s))
+        if (first := self._first) is not None:
+            limit = self._deadline(deadline_s)
+            return await first.alone(WriteRequest(first, command, encoded(command), number_of, limit))
         return await self._run(partial(self._write, command, deadline_s))
 
     async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
         """`_transact`, from the caller's thread."""
         if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
             return result_of(reply, partial(outcome_of, command))
-        if self._first is not None and (data := _unless_too_long(command)):
-            return await self._first.write(command, data, partial(outcome_of, command), self._deadline(deadline_s))
+        if (first := self._first) is not None and (data := _unless_too_long(command)):
+            limit = self._deadline(deadline_s)
+            return await first.alone(WriteRequest(first, command, data, partial(outcome_of, command), limit))
         return await self._run(partial(self._transact, command, deadline_s))
 
     async def _read(
@@ -458,7 +458,7 @@ class Client:
         if isinstance(keys, str | bytes):
             raise TypeError(f"get_many needs a list of keys, not the one key {keys!r:.60}")
         wanted = {key: key_bytes(key) for key in keys}
-        return await self._run(partial(many.get_many, self, wanted, self._deadline(deadline_s)))
+        return await many.get_many(self, wanted, self._deadline(deadline_s))
 
     async def put_many(
         self,
@@ -477,7 +477,7 @@ class Client:
         """
         lasts_ms = ttl_ms(ttl)
         steps = {key: SetStep(key_bytes(key), value_bytes(value), lasts_ms) for key, value in values.items()}
-        return await self._run(partial(many.put_many, self, steps, self._deadline(deadline_s), check=check))
+        return await many.put_many(self, steps, self._deadline(deadline_s), check=check)
 
     def scan(
         self,
@@ -533,13 +533,11 @@ class Client:
 
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
         """One page of one shard."""
-        args = [shard, start, stop, limit, MAX_PAGE_BYTES]
+        args = page_args(shard, start, stop, limit)
         in_flight = self._in_flight[self._router.owner(shard)]
         seconds = self._deadline(deadline_s)
         reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
-        page = read_result(reply, page_of)
-        in_flight.learn_size(sum(len(row.key) + len(row.value) for row in page.rows))
-        return page
+        return page_in(reply, in_flight)
 
     async def _old_page(
         self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any

@@ -8,17 +8,12 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Any
 
-from shardkv.client.drivers import Call, open_wire
-from shardkv.raftlog.net.frames import encode_request
+from shardkv.client.drivers import LATE_READS, Call, open_wire
 from shardkv.raftlog.net.tcp_shared import Guest, SharedRpcClient, Wire
-
-LATE_READS = 64
-"""How often a socket is read before its calls count as late. The loop may have been blocked while the replies came."""
 
 
 class AsyncioDriver:
@@ -30,9 +25,15 @@ class AsyncioDriver:
         self.now = rpc.now
         self._loop = asyncio.get_running_loop()
         self._can_watch = True
-        self._lines: dict[Wire, _Line] = {}
+        self._copies: dict[Wire, socket.socket] = {}
+        """Of the sockets that the loop watches. Another thread closes the original, and its number may be used again."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf
+        self._queue: list[_AsyncioCall] = []
+        """The calls of this turn."""
+        self._has_write = False
+        self._woken = 0
+        """How many calls the last read has ended. If it was one, no other task is likely to call in the same turn."""
         self._ended: deque[_AsyncioCall] = deque()
         """The calls that another thread has ended."""
         self._is_told = False
@@ -41,46 +42,76 @@ class AsyncioDriver:
         """See `Driver.call`."""
         if asyncio._get_running_loop() is not self._loop:  # None after a fork
             return None
-        line = self._lines.get(self._rpc.wires.get((address, gid)))  # type: ignore[arg-type]
-        wire = open_wire(self._rpc, address, gid, 0 if line is None else len(line.queue))
-        if wire is None or ((line is None or line.wire is not wire) and (line := self._watch(wire)) is None):
+        wire = open_wire(self._rpc, address, gid, len(self._queue))
+        if wire is None or not (wire in self._copies or self._watch(wire)):
             return None
         call = _AsyncioCall(wire)
-        call.line = line
+        call.driver = self
         return call
 
     def soon(self, call: Callable[[], object]) -> None:
         """See `Driver.soon`."""
         self._rpc.soon(call)
 
-    def _watch(self, wire: Wire) -> _Line | None:
-        """The loop gets a copy of the socket. Another thread closes the original, and its number may then be used again."""
+    def make(self, calls: Sequence[_AsyncioCall], has_write: bool) -> Awaitable[object]:
+        """See `Driver.make`."""
+        is_first = not self._queue
+        for call in calls:
+            call.future = self._loop.create_future()
+        self._queue += calls
+        self._has_write |= has_write
+        if is_first and (self._woken > 1 or calls[0].wire.guests):
+            self._loop.call_soon(self._flush)
+        elif is_first:
+            self._flush()
+        return calls[0].future if len(calls) == 1 else _all_of(calls)
+
+    def _flush(self) -> None:
+        """The time of a call begins here: the loop may have been blocked since it was made."""
+        calls, look, self._queue, self._has_write = self._queue, self._has_write, [], False
+        now, wait_s, by_wire = self.now(), inf, dict[Wire, list[_AsyncioCall]]()
+        for call in calls:
+            if not (call.ended or call.future.done()):  # cancelled
+                call.began = now
+                by_wire.setdefault(call.wire, []).append(call)
+                if call.wait_s < wait_s:
+                    wait_s = call.wait_s
+        self._wake_at(now + wait_s)
+        for wire, some in by_wire.items():
+            wire.send(some, self, look=look)
+
+    def _watch(self, wire: Wire) -> bool:
         copy = wire.copy() if self._can_watch else None
         if copy is None:
-            return None
-        line = self._lines[wire] = _Line(self, wire, copy)
+            return False
+        self._copies[wire] = copy
         try:
-            self._loop.add_reader(copy.fileno(), line.read)
+            self._loop.add_reader(copy.fileno(), self._read, wire)
         except NotImplementedError:
             self._can_watch = False
-            self._forget(line)
-            return None
-        return line
+            self._forget(wire)
+        return self._can_watch
 
-    def _forget(self, line: _Line) -> None:
-        if self._lines.pop(line.wire, None) is not None:
+    def _read(self, wire: Wire) -> None:
+        self._woken = 0
+        wire.read(self)
+        if wire.why:
+            self._forget(wire)
+
+    def _forget(self, wire: Wire) -> None:
+        if (copy := self._copies.pop(wire, None)) is not None:
             if self._can_watch:
-                self._loop.remove_reader(line.copy.fileno())
-            self._rpc.copies.discard(line.copy)
-            line.copy.close()
+                self._loop.remove_reader(copy.fileno())
+            self._rpc.copies.discard(copy)
+            copy.close()
 
     def close(self) -> None:
         """Leave nothing in the loop. The network is closed before, which ends all calls."""
         if self._loop.is_running() and asyncio._get_running_loop() is not self._loop:
             self._loop.call_soon_threadsafe(self.close)
             return
-        for line in list(self._lines.values()):
-            self._forget(line)
+        for wire in list(self._copies):
+            self._forget(wire)
         if self._timer is not None:
             self._timer.cancel()
 
@@ -92,15 +123,15 @@ class AsyncioDriver:
 
     def _wake_late(self) -> None:
         self._timer_at, self._timer, now = inf, None, self.now()
-        for wire in list(self._lines):
+        for wire in list(self._copies):
             calls = [call for call in list(wire.guests.values()) if isinstance(call, _AsyncioCall)]
-            late = [call for call in calls if call.until <= now and not call.future.done()]
+            late = [call for call in calls if call.began + call.wait_s <= now and not call.future.done()]
             for _ in range(LATE_READS if late else 0):
                 if not wire.read(self):
                     break
             for call in late:
                 call.wake(self)
-            self._wake_at(min((call.until for call in calls if not call.future.done()), default=inf))
+            self._wake_at(min((call.began + call.wait_s for call in calls if not call.future.done()), default=inf))
 
     def _tell(self, call: _AsyncioCall) -> None:
         """From any thread."""
@@ -116,63 +147,19 @@ class AsyncioDriver:
             self._ended.popleft().wake(self)
 
 
-class _Line:
-    """A connection in this loop. `queue` has the calls of this turn."""
-
-    def __init__(self, driver: AsyncioDriver, wire: Wire, copy: socket.socket) -> None:
-        self.driver = driver
-        self.wire = wire
-        self.copy = copy
-        self.queue: list[_AsyncioCall] = []
-        self.woken = 0
-        """How many tasks the last read has woken. If it was one, no others are likely to call in the same turn."""
-        self._has_write = False
-
-    def read(self) -> None:
-        self.woken = 0
-        self.wire.read(self.driver)
-        if self.wire.why:
-            self.driver._forget(self)
-
-    def add(self, call: _AsyncioCall, is_write: bool) -> None:
-        self.queue.append(call)
-        self._has_write |= is_write
-        if len(self.queue) == 1:
-            if self.woken > 1 or self.wire.guests:
-                self.driver._loop.call_soon(self._flush)
-            else:
-                self._flush()
-
-    def _flush(self) -> None:
-        """The time of a call begins here: the loop may have been blocked since it was made."""
-        calls, self.queue = [call for call in self.queue if not call.future.done()], []
-        look, self._has_write = self._has_write, False
-        now, first = self.driver.now(), inf
-        for call in calls:
-            call.began = now
-            call.until += now
-            if call.until < first:
-                first = call.until
-        if calls:
-            self.driver._wake_at(first)
-            self.wire.send(calls, self.driver, look=look)
+async def _all_of(calls: Sequence[_AsyncioCall]) -> None:
+    for call in calls:
+        await call.future
 
 
 class _AsyncioCall(Guest):
-    __slots__ = ("future", "line", "until")
-    line: _Line
-
-    def make(self, method: int, args: list[Any], wait_s: float, is_write: bool) -> Awaitable[object]:
-        self.request = encode_request(self.number, method, args)
-        self.until = wait_s
-        self.future: asyncio.Future[None] = self.line.driver._loop.create_future()
-        self.line.add(self, is_write)
-        return self.future
+    __slots__ = ("driver", "future")
+    driver: AsyncioDriver
+    future: asyncio.Future[None]
 
     def wake(self, reader: object) -> None:
-        line = self.line
-        if reader is not line.driver:
-            line.driver._tell(self)
+        if reader is not self.driver:
+            self.driver._tell(self)
         elif not self.future.done():
-            line.woken += 1
+            self.driver._woken += 1
             self.future.set_result(None)

@@ -1,7 +1,7 @@
 """A Trio loop in a background thread, for clients on asyncio and in plain threads.
 
-The client works on Trio only. `Background` runs the calls of one client in the loop, and returns the result or the
-exception to the caller's thread. All clients of a process share one loop.
+Only the first attempt of a request is made outside Trio (`first_attempt`). `Background` runs the rest of a client's work in
+the loop, and returns the result or the exception to the caller's thread. All clients of a process share one loop.
 """
 
 from __future__ import annotations
@@ -35,6 +35,23 @@ class Runner(Protocol):
 def run_here(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
     """The `Runner` for callers that are in this loop themselves."""
     return work()
+
+
+async def going_on(run: Runner, work: Callable[[], Awaitable[T]]) -> T:
+    """Run the rest of a call that has sent something already. So if the client is closed by now, this raises `Maybe`."""
+    has_started = False
+
+    def start() -> Awaitable[T]:
+        nonlocal has_started
+        has_started = True
+        return work()
+
+    try:
+        return await run(start)
+    except RuntimeError as closed:
+        if has_started:
+            raise
+        raise Maybe("the client was closed during the call") from closed
 
 
 class Loop:

@@ -1,4 +1,4 @@
-"""How a caller sends one request and waits for the reply: on Trio, and in a blocking thread. See also `asyncio_driver`.
+"""How a caller sends requests and waits for the replies: on Trio, and in a blocking thread. See also `asyncio_driver`.
 
 A driver knows nothing of shards, sessions or retries. It waits only until the reply is late. `first_attempt` uses it.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import select
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
@@ -21,6 +21,8 @@ from shardkv.raftlog.net.tcp_shared import Guest, SharedRpcClient, Wire
 
 CALLS_AT_ONCE = 512
 """With so many calls on a connection, further ones go to the client's loop, where they take turns."""
+LATE_READS = 64
+"""How often a socket is read before its calls count as late. The caller may have been busy while the replies came."""
 
 
 class Call(Protocol):
@@ -30,12 +32,12 @@ class Call(Protocol):
     body: Any
     began: float
 
-    def make(self, method: int, args: list[Any], wait_s: float, is_write: bool) -> Awaitable[object]:
-        """Send the request. Wait until it is answered or has failed, but at most `wait_s`."""
+    def prepare(self, method: int, args: list[Any], wait_s: float) -> int:
+        """Say what to send, and how long to wait for the reply. Returns the length of the request."""
         ...
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
-        """After `make`, in the client's loop: go on as `RpcClient.call` does."""
+        """After `Driver.make`, in the client's loop: go on as `RpcClient.call` does."""
         ...
 
     def drop(self) -> None:
@@ -55,6 +57,10 @@ class Driver(Protocol):
 
     def soon(self, call: Callable[[], object]) -> None:
         """Make a call in the client's loop."""
+        ...
+
+    def make(self, calls: Sequence[Any], has_write: bool) -> Awaitable[object]:
+        """Send calls of this driver. Wait until each is answered, has failed, or is late."""
         ...
 
 
@@ -87,36 +93,43 @@ class TrioDriver:
         """See `Driver.soon`."""
         call()
 
+    async def make(self, calls: Sequence[_TrioCall], has_write: bool) -> None:
+        """See `Driver.make`."""
+        began = trio.current_time()
+        for one in calls:
+            one.began = began
+            one.connection.calls[one.number] = one.call
+            one.connection.put(one.number, one.request)
+        for one in calls:
+            left_s = one.wait_s if one is calls[0] else began + one.wait_s - trio.current_time()
+            with suppress(CallFailed):
+                one.body = await self._rpc._reply(one.connection, one.number, one.call, left_s)
+                one.answered = True
+
 
 class _TrioCall:
-    __slots__ = ("_call", "_connection", "_number", "_rpc", "answered", "began", "body")
+    __slots__ = ("_rpc", "answered", "began", "body", "call", "connection", "number", "request", "wait_s")
 
     def __init__(self, rpc: TcpRpcClient, connection: _Connection) -> None:
         self._rpc = rpc
-        self._connection = connection
-        self._number = next(rpc._numbers)
-        self._call = _Call(keep=True, firm=True)
+        self.connection = connection
+        self.number = next(rpc._numbers)
+        self.call = _Call(keep=True, firm=True)
         self.answered = False
         self.body: Any = None
-        self.began = trio.current_time()
+        self.began = 0.0
 
-    async def make(self, method: int, args: list[Any], wait_s: float, is_write: bool) -> None:
-        connection, number = self._connection, self._number
-        connection.put(number, encode_request(number, method, args))
-        connection.calls[number] = self._call
-        try:
-            self.body = await self._rpc._reply(connection, number, self._call, wait_s)
-        except CallFailed:
-            return
-        self.answered = True
+    def prepare(self, method: int, args: list[Any], wait_s: float) -> int:
+        self.request, self.wait_s = encode_request(self.number, method, args), wait_s
+        return len(self.request)
 
     async def resume(self, timeout_s: float, keep: bool) -> Any:
-        if isinstance(self._call.failed, StillOut):
-            self._call.failed = None
-        return await self._rpc.resume(self._connection, self._number, self._call, timeout_s, keep)
+        if isinstance(self.call.failed, StillOut):
+            self.call.failed = None
+        return await self._rpc.resume(self.connection, self.number, self.call, timeout_s, keep)
 
     def drop(self) -> None:
-        self._connection.drop(self._number)
+        self.connection.drop(self.number)
 
 
 # --- in a thread -----------------------------------------------------------------------------------------------------
@@ -139,6 +152,19 @@ class ThreadDriver:
         """See `Driver.soon`."""
         self._rpc.soon(call)
 
+    def make(self, calls: Sequence[_ThreadCall], has_write: bool) -> Awaitable[object]:
+        """See `Driver.make`. It blocks the thread."""
+        began, by_wire = self.now(), dict[Wire, list[_ThreadCall]]()
+        for call in calls:
+            call.began = began
+            by_wire.setdefault(call.wire, []).append(call)
+        for wire, some in by_wire.items():
+            wire.send(some, some[0], look=has_write)
+        for call in calls:
+            if not call.ended:
+                call.wait()
+        return _OVER
+
 
 class _Over:
     """To await this does not suspend."""
@@ -151,27 +177,22 @@ _OVER = _Over()
 
 
 class _ThreadCall(Guest):
-    __slots__ = ("_is_waiting", "_woken")
+    _woken: SimpleQueue[None] | None = None
+    """There is one while the thread waits for this call."""
 
-    def make(self, method: int, args: list[Any], wait_s: float, is_write: bool) -> Awaitable[object]:
-        wire, now = self.wire, self.wire.rpc.now
-        self.request = encode_request(self.number, method, args)
-        self._woken: SimpleQueue[None] = SimpleQueue()
-        self._is_waiting = True
-        self.began = now()
-        wire.send((self,), self, look=is_write)
-        left_s = wait_s
-        while left_s > 0 and not self.ended and not wire.why:
+    def wait(self) -> None:
+        wire, now, until = self.wire, self.wire.rpc.now, self.began + self.wait_s
+        woken = self._woken = SimpleQueue()
+        while not self.ended and not wire.why and (left_s := until - now()) > 0:
             if wire.reader.setdefault(None, self) is not self:
                 with suppress(Empty):
-                    self._woken.get(timeout=left_s)
+                    woken.get(timeout=left_s)
             elif not self.ended:  # from here on the bell rings
                 self._watch(left_s)
-            left_s = self.began + wait_s - now()
-        if not self.ended:
-            wire.read(self)  # this thread may have been paused while the reply came
+        for _ in range(LATE_READS):
+            if self.ended or not wire.read(self):
+                break
         self._leave()
-        return _OVER
 
     def _watch(self, seconds: float) -> None:
         wire = self.wire
@@ -182,18 +203,18 @@ class _ThreadCall(Guest):
 
     def _leave(self) -> None:
         """Let another thread wait at the socket."""
-        wire, self._is_waiting = self.wire, False
+        wire, self._woken = self.wire, None
         if wire.reader.get(None) is self:
             del wire.reader[None]
         if wire.guests and not wire.reader:
             for other in list(wire.guests.values()):
-                if isinstance(other, _ThreadCall) and other._is_waiting:
-                    other._woken.put(None)
+                if isinstance(other, _ThreadCall) and (woken := other._woken) is not None:
+                    woken.put(None)
                     return
 
     def wake(self, reader: object) -> None:
-        if reader is not self:
-            self._woken.put(None)
+        if reader is not self and (woken := self._woken) is not None:
+            woken.put(None)
             if self.wire.reader.get(None) is self:
                 self.wire.ring()
 

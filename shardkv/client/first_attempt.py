@@ -1,25 +1,27 @@
-"""The first attempt of a call, made where the caller is: in its own task or thread, without a timer of its own.
+"""The first attempt of a request, made where the caller is: in its own task or thread, without a timer of its own.
 
-Nearly every call finds an open connection to the leader, and is answered in time. `FirstAttempts` does only this case, with
-a driver (`drivers`). In any other case it gives the call to the client's loop, together with the attempt that has begun. So
+Nearly every request finds an open connection to the leader, and is answered in time. This module does only that case, with a
+driver (`drivers`). In any other case the request goes to the client's loop, together with the attempt that has begun. So
 there is one place that follows leaders and shards and sends a request again: `router`, `group_caller` and `session`.
 
-**The rule**: the caller may be in another thread than the loop. It reads what the loop knows, and changes only estimates and
-its own place in a session.
+**The rule**: the caller may be in another thread than the loop. It reads what the loop knows, and changes only estimates, and
+its own places in a session and in `InFlightBytes`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
-from shardkv.client.background import Runner
-from shardkv.client.drivers import Call, Driver
+from shardkv.client.background import Runner, going_on
+from shardkv.client.drivers import Driver
 from shardkv.client.group_caller import Begun, GroupCaller
+from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes
 from shardkv.client.router import Router
-from shardkv.client.session import WINDOW, ClientSession, ShardSession, Write
-from shardkv.errors import Maybe
+from shardkv.client.session import WINDOW, ClientSession, Write
+from shardkv.errors import Maybe, Unavailable
 from shardkv.protocol import Code, KeyCommand, Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.frames import LOWEST_FRAME_BYTES
@@ -27,20 +29,21 @@ from shardkv.replies import OK_FIELDS, Reply, decode_reply, ok_fields
 
 T = TypeVar("T")
 
-COMMAND_BYTES = LOWEST_FRAME_BYTES - 128
-"""A longer write goes to the loop, which knows the server's limit, and limits the bytes on their way."""
+REQUEST_BYTES = LOWEST_FRAME_BYTES - 128
+"""A longer request goes to the loop, which knows the server's limit, and limits the bytes on their way."""
 _FINAL = frozenset((Code.OK, Code.NO_KEY, Code.VERSION))
-"""The replies that only the leader of the right group gives, and that end a call."""
+"""The replies that only the leader of the right group gives, and that end a request."""
 _WRITE = int(Method.WRITE)
 
 
 class Retrier(Protocol):
-    """What `FirstAttempts` uses of a `Client`."""
+    """What first attempts use of a `Client`."""
 
     _run: Runner
     _router: Router
     _session: ClientSession | None
     _resend: bool
+    _in_flight: defaultdict[int, InFlightBytes]
 
     async def _read(
         self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any, *, begun: Begun | None = None
@@ -57,119 +60,228 @@ class Retrier(Protocol):
     ) -> T: ...
 
 
+class Request(Generic[T]):
+    """A read or a write whose deadline is after `limit` seconds. If it `is_over` after its first attempt, it has a `result`.
+    Otherwise it must `go_on` in the client's loop."""
+
+    __slots__ = (
+        "_begun",
+        "_call",
+        "_first",
+        "_group",
+        "_in_flight",
+        "_limit",
+        "_reply",
+        "_server",
+        "_wait_s",
+        "is_over",
+    )
+    _first: FirstAttempts
+    _limit: float | None
+    _reply: Reply
+
+    def _aim(self, group: GroupCaller | None, method: int) -> bool:
+        limit = self._limit
+        if group is None or group.is_crowded or not (limit is None or limit > 0):
+            return False
+        server = self._server = group.likely_leader
+        if (call := self._first.driver.call(server, group.gid)) is None:
+            return False
+        self._group, self._call, self._wait_s = group, call, group.wait_s(method, limit)
+        self._begun: Begun | None = None
+        self._in_flight: InFlightBytes | None = None
+        self.is_over = False
+        return True
+
+    def _settle(self, method: int, fields: int, now: float) -> bool:
+        call = self._call
+        if call.answered:
+            try:
+                self._reply = decode_reply(call.body, fields)
+                self.is_over = self._reply.code in _FINAL
+            except CodecError:  # the loop finds that, too
+                pass
+        # If the caller's loop was blocked for longer than it meant to wait, that does not count: nobody could try again.
+        waited_s = now - call.began if now - call.began < self._wait_s else self._wait_s
+        if self.is_over:
+            self._group.replied(self._server, method, waited_s)
+        else:
+            self._begun = Begun(self._group, self._server, now - waited_s, call.resume)
+        return self.is_over
+
+    def aim(self) -> bool:
+        """Choose the connection. False if the caller cannot make the first attempt. It takes nothing yet."""
+        raise NotImplementedError
+
+    def prepare(self) -> bool:
+        """Get ready to be sent. False as in `aim`. From here on, `settle` or `give_up` must follow."""
+        raise NotImplementedError
+
+    def settle(self, now: float) -> bool:
+        """The wait has ended. Returns `is_over`."""
+        raise NotImplementedError
+
+    def result(self) -> T:
+        """What the client's loop would return or raise."""
+        raise NotImplementedError
+
+    def in_loop(self, begun: Begun | None = None) -> Awaitable[T]:
+        """Do it in the client's loop."""
+        raise NotImplementedError
+
+    async def go_on(self) -> T:
+        """The outcome, after the first attempt. Unless the request `is_over`, this is for the client's loop."""
+        if self.is_over:
+            return self.result()
+        silent = False
+        try:
+            return await self.in_loop(self._begun)
+        except (Unavailable, Maybe):
+            silent = True
+            raise
+        finally:
+            self.leave(silent=silent)
+
+    def leave(self, *, silent: bool = False) -> None:
+        """Give up its place in `InFlightBytes`."""
+        if (in_flight := self._in_flight) is not None and in_flight.leave_outside(self):
+            self._first.driver.soon(partial(in_flight.leave, 0, silent=silent))
+
+    def give_up(self) -> None:
+        """The caller does not wait any longer. It may be called again."""
+        call = self._call
+        call.drop()
+        self.leave()
+        if call.began and not call.answered and self._begun is None:
+            self._group.gave_up(self._server, min(self._first.driver.now() - call.began, self._wait_s))
+
+
+class ReadRequest(Request[Reply]):
+    """The arguments are those of `Client._read`."""
+
+    __slots__ = ("_args", "_method", "_of")
+
+    def __init__(
+        self, first: FirstAttempts, method: Method, args: list[Any], of: bytes | int, limit: float | None
+    ) -> None:
+        self._first, self._limit = first, limit
+        self._method, self._args, self._of = method, args, of
+
+    def aim(self) -> bool:
+        return self._aim(self._first.router.known(self._of)[1], self._method)
+
+    def prepare(self) -> bool:
+        return self._call.prepare(int(self._method), self._args, self._wait_s) <= REQUEST_BYTES
+
+    def settle(self, now: float) -> bool:
+        return self._settle(self._method, OK_FIELDS[self._method], now)
+
+    def result(self) -> Reply:
+        return self._reply
+
+    def in_loop(self, begun: Begun | None = None) -> Awaitable[Reply]:
+        return self._first.client._read(self._method, self._args, self._of, self._limit, begun=begun)
+
+
+class WriteRequest(Request[T]):
+    """The arguments are those of `Client._send`."""
+
+    __slots__ = ("_command", "_data", "_decode", "_write")
+
+    def __init__(
+        self, first: FirstAttempts, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None
+    ) -> None:
+        self._first, self._limit = first, limit
+        self._command, self._data, self._decode = command, data, decode
+
+    def aim(self) -> bool:
+        first = self._first
+        shard, group = first.router.known(self._command.key)
+        if len(self._data) > REQUEST_BYTES or not self._aim(group, _WRITE):
+            return False
+        session = None if first.client._session is None else first.client._session.of(shard)
+        self._write = Write(self._command, self._data, session, first.client._resend)
+        return session is None or session.is_free(first.driver.now())
+
+    def prepare(self) -> bool:
+        self._write.begin()
+        header = self._write.header
+        self._call.prepare(_WRITE, [*header, self._data], self._wait_s)
+        return header.seq - header.acked_below < WINDOW
+
+    def settle(self, now: float) -> bool:
+        if self._settle(_WRITE, ok_fields(self._command), now):
+            self._write.note(self._reply, now)
+            self._leave_session()
+        return self.is_over
+
+    def result(self) -> T:
+        return self._write.finish(self._reply, self._decode)
+
+    def in_loop(self, begun: Begun | None = None) -> Awaitable[T]:
+        write = None if begun is None else self._write
+        return self._first.client._send(self._command, self._data, self._decode, self._limit, write, begun)
+
+    def give_up(self) -> None:
+        self._leave_session()
+        super().give_up()
+
+    def _leave_session(self) -> None:
+        session = self._write.session
+        if session is not None and session.leave(self._write):
+            self._first.driver.soon(session.let_in)
+
+
 class FirstAttempts:
-    """Makes the calls of one client. `limit` is their deadline, in seconds."""
+    """Makes the first attempts of one client."""
 
     def __init__(self, client: Retrier, driver: Driver) -> None:
-        self._client = client
-        self._router = client._router
-        self._driver = driver
+        self.client = client
+        self.router = client._router
+        self.driver = driver
 
-    async def read(self, method: Method, args: list[Any], of: bytes | int, limit: float | None) -> Reply:
-        """As `Client._read`."""
-        client, (_, group) = self._client, self._router.known(of)
-        if group is None or (call := self._call(group, server := group.likely_leader, limit)) is None:
-            return await client._run(partial(client._read, method, args, of, limit))
-        wait_s = group.wait_s(method, limit)
+    def alone(self, request: Request[T]) -> Awaitable[T]:
+        """Do a request, from the first attempt to its outcome."""
+        return self._alone(request) if request.aim() else self.client._run(request.in_loop)
+
+    async def _alone(self, request: Request[T]) -> T:
         try:
-            await call.make(int(method), args, wait_s, False)
-            if (reply := _final(call, OK_FIELDS[method])) is not None:
-                group.replied(server, method, min(self._driver.now() - call.began, wait_s))
-                return reply
-            begun = self._begun(group, server, call, wait_s)
-            return await self._in_loop(partial(client._read, method, args, of, limit, begun=begun))
+            if not request.prepare():
+                request.give_up()
+                return await self.client._run(request.in_loop)
+            await self.driver.make((request._call,), type(request) is WriteRequest)
+            if not request.settle(self.driver.now()):
+                return await going_on(self.client._run, request.go_on)
+        except BaseException:  # tidy: it is raised again. Not `finally`: Ctrl-C could come at its start.
+            request.give_up()
+            raise
+        return request.result()
+
+    async def together(
+        self, requests: Sequence[Request[T]], sizes: Sequence[int | None], then: Callable[[], Awaitable[object]]
+    ) -> bool:
+        """Make the first attempts of some reads or some writes at once, and `then` await what takes their results, and lets
+        the others `go_on`. `sizes` are for `InFlightBytes`. False if they cannot all leave now: then nothing was done."""
+        if not 0 < len(requests) <= CALLS_AT_ONCE or not all(request.aim() for request in requests):
+            return False
+        try:
+            for request, size in zip(requests, sizes, strict=True):
+                in_flight = request._in_flight = self.client._in_flight[request._group.gid]
+                if not (in_flight.enter_outside(request, size) and request.prepare()):
+                    _give_up(requests)
+                    return False
+            await self.driver.make([request._call for request in requests], type(requests[0]) is WriteRequest)
+            now = self.driver.now()
+            for request in requests:
+                if request.settle(now):
+                    request.leave()
+            await then()
         except BaseException:  # tidy: it is raised again
-            self._give_up(group, server, call, wait_s)
+            _give_up(requests)
             raise
-
-    def write(
-        self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None
-    ) -> Awaitable[T]:
-        """As `Client._send`."""
-        client, (shard, group) = self._client, self._router.known(command.key)
-        if group is not None and len(data) <= COMMAND_BYTES:
-            session = None if client._session is None else client._session.of(shard)
-            if session is None or session.is_free(self._driver.now()):
-                server = group.likely_leader
-                if (call := self._call(group, server, limit)) is not None:
-                    return self._write(
-                        Write(command, data, session, client._resend), decode, limit, group, server, call
-                    )
-        return client._run(partial(client._send, command, data, decode, limit))
-
-    async def _write(
-        self,
-        write: Write,
-        decode: Callable[[Reply], T],
-        limit: float | None,
-        group: GroupCaller,
-        server: str,
-        call: Call,
-    ) -> T:
-        client, wait_s = self._client, group.wait_s(_WRITE, limit)
-        try:
-            write.begin()
-            if write.header.seq - write.header.acked_below >= WINDOW:  # other threads were faster
-                self._leave(write)
-                return await client._run(partial(client._send, write.command, write.data, decode, limit))
-            await call.make(_WRITE, [*write.header, write.data], wait_s, True)
-            if (reply := _final(call, ok_fields(write.command))) is None:
-                begun = self._begun(group, server, call, wait_s)
-                return await self._in_loop(
-                    partial(client._send, write.command, write.data, decode, limit, write, begun)
-                )
-            now = self._driver.now()
-            group.replied(server, _WRITE, min(now - call.began, wait_s))
-            write.note(reply, now)
-            self._leave(write)
-        except BaseException:  # tidy: it is raised again. Ctrl-C could come at the start of a `finally`.
-            self._leave(write)
-            self._give_up(group, server, call, wait_s)
-            raise
-        return write.finish(reply, decode)
-
-    def _call(self, group: GroupCaller, server: str, limit: float | None) -> Call | None:
-        if group.is_crowded or not (limit is None or limit > 0):
-            return None
-        return self._driver.call(server, group.gid)
-
-    def _begun(self, group: GroupCaller, server: str, call: Call, wait_s: float) -> Begun:
-        """If the caller's loop was blocked for longer than `wait_s`, that time does not count: nobody could try again."""
-        began, call.began = max(call.began, self._driver.now() - wait_s), 0.0
-        return Begun(group, server, began, call.resume)
-
-    async def _in_loop(self, work: Callable[[], Awaitable[T]]) -> T:
-        has_started = False
-
-        def start() -> Awaitable[T]:
-            nonlocal has_started
-            has_started = True
-            return work()
-
-        try:
-            return await self._client._run(start)
-        except RuntimeError as closed:
-            if has_started:
-                raise
-            raise Maybe("the client was closed during the call") from closed
-
-    def _give_up(self, group: GroupCaller, server: str, call: Call, wait_s: float) -> None:
-        call.drop()
-        if call.began and not call.answered:
-            group.gave_up(server, min(self._driver.now() - call.began, wait_s))
-
-    def _leave(self, write: Write) -> None:
-        session: ShardSession | None = write.session
-        if session is not None and session.leave(write):
-            self._driver.soon(session.let_in)
+        return True
 
 
-def _final(call: Call, fields: int) -> Reply | None:
-    """The reply, if it ends the call."""
-    if not call.answered:
-        return None
-    try:
-        reply = decode_reply(call.body, fields)
-    except CodecError:  # the loop finds that, too
-        return None
-    return reply if reply.code in _FINAL else None
+def _give_up(requests: Sequence[Request[T]]) -> None:
+    for request in requests:
+        request.give_up()

@@ -30,7 +30,7 @@ class InFlightBytes:
     each other's deadlines, one after another. The calls before it may have no deadline, so a call gives up if none
     of them ends for the time of its own.
 
-    Invariant: `_taken` is the sum of what the running calls have taken.
+    Invariant: `_taken` is the sum of what the calls of `enter` have taken.
     """
 
     def __init__(self, most: int) -> None:
@@ -38,6 +38,8 @@ class InFlightBytes:
         self._taken = 0
         self._line: OrderedDict[object, trio.Event] = OrderedDict()
         """What wakes each of the calls that wait."""
+        self._outside: dict[object, int] = {}
+        """What the calls of `enter_outside` have taken."""
         self._left_at = -inf
         self._expected = most // CALLS_AT_ONCE
 
@@ -62,6 +64,17 @@ class InFlightBytes:
         self._taken += taken
         return taken
 
+    def enter_outside(self, call: object, size: int | None) -> bool:
+        """As `enter`, but in any thread. False if the call would have to wait."""
+        if self._line or self._full(size):
+            return False
+        self._outside[call] = self._expected if size is None else size
+        return True
+
+    def leave_outside(self, call: object) -> bool:
+        """Returns whether `leave(0)` must follow in the loop, because calls wait there. It may be called again."""
+        return self._outside.pop(call, None) is not None and bool(self._line)
+
     async def _wait(self, size: int | None, deadline_s: float) -> None:
         me, began = object(), trio.current_time()
         self._line[me] = trio.Event()
@@ -84,7 +97,8 @@ class InFlightBytes:
             next(iter(self._line.values())).set()
 
     def _full(self, size: int | None) -> bool:
-        return self._taken > 0 and self._taken + (self._expected if size is None else size) > self._now_most
+        taken = self._taken + sum(self._outside.values())
+        return taken > 0 and taken + (self._expected if size is None else size) > self._now_most
 
     def leave(self, taken: int, *, silent: bool = False) -> None:
         """A call has ended. `silent`: the group did not reply."""

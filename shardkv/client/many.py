@@ -3,7 +3,8 @@
 The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of puts is a transaction in one
 shard, so it takes effect once, like any write. Peers of all levels know both. A batch of one key is a plain get or put.
 
-Each group has its own tasks, so a silent one holds up no other.
+Each group has its own tasks, so a silent one holds up no other. If all batches can leave at once, the caller makes their
+first attempts itself (`first_attempt`).
 
 **The rules**:
 
@@ -15,20 +16,22 @@ Each group has its own tasks, so a silent one holds up no other.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
 
+from shardkv.client.background import Runner, going_on
+from shardkv.client.first_attempt import REQUEST_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
 from shardkv.client.in_flight import InFlightBytes, call_each
 from shardkv.client.router import Router
-from shardkv.client.session import read_result
+from shardkv.client.session import encoded, get_result, read_result
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
 from shardkv.protocol import Code, KeyCommand, Method, Put, SetStep, Transact
-from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of
+from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -44,11 +47,15 @@ PARTS = 16
 """Into how many parts a refused batch is divided."""
 SLICE_KEYS = 4096
 """After so many keys were sorted into batches, other calls may run."""
+CALLER_KEYS = 1024
+"""A larger call is all done in the client's loop. To get there is nothing beside its work."""
 
 
 class Sender(Protocol):
     """What these calls use of a `Client`."""
 
+    _run: Runner
+    _first: FirstAttempts | None
     _router: Router
     _in_flight: defaultdict[int, InFlightBytes]
 
@@ -110,11 +117,13 @@ def _raise_failure(found: Mapping[K, int | KvError]) -> None:
 
 
 class _Batch(NamedTuple):
-    """Keys for the group that serves `shard`. With `moved`, the last group that was asked did not."""
+    """Keys for the group that serves `shard`. With `moved`, the last group that was asked did not. `request` has
+    had its first attempt."""
 
     shard: int
     keys: list[bytes]
     moved: bool = False
+    request: Request[Any] | None = None
 
 
 class _Silence:
@@ -138,7 +147,8 @@ class _Batches(Generic[T]):
         self._limit = limit
         self._owner = client._router.owner
         self._found: dict[bytes, T | KvError] = {}
-        self._shard_count = 0
+        self._shard_count = client._router.shard_count
+        self._run = client._run
         self._shards, self._groups = _Silence(), _Silence()
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
@@ -149,38 +159,90 @@ class _Batches(Generic[T]):
         """For `InFlightBytes`."""
         raise NotImplementedError
 
+    def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
+        """What `_send` would send."""
+        raise NotImplementedError
+
     async def _send(self, batch: _Batch) -> list[_Batch]:
         """Store the results of at least one key in `_found`, and return the other keys. Raises `KvError`."""
         raise NotImplementedError
 
     async def run(self, keys: Sequence[bytes]) -> Mapping[bytes, T | KvError]:
         """The result of each key. No key may come twice."""
+        if not await self._in_caller(keys):
+            await self._run(partial(self._in_loop, keys))
+        self._run = partial(going_on, self._client._run)
+        return self._found
+
+    async def _in_caller(self, keys: Sequence[bytes]) -> bool:
+        """False if nothing was done."""
+        first = self._client._first
+        if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
+            return False
+        by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
+        self._sort(keys, by_shard)
+        batches = [batch for some in self._by_group(by_shard).values() for batch in self._divide(some)]
+        if not all(map(self._is_small, batches)):
+            return False
+        requests = [self._request(first, batch) for batch in batches]
+
+        async def take() -> None:
+            left = []
+            for batch, request in zip(batches, requests, strict=True):
+                tried = batch._replace(request=request)
+                left += await self._or_failed(self._send, tried) if request.is_over else [tried]
+            groups: defaultdict[int, list[_Batch]] = defaultdict(list)
+            for batch in sorted(
+                left, key=lambda batch: batch.request is None
+            ):  # those that are on their way do not wait
+                groups[self._owner(batch.shard)].append(batch)
+            if groups:
+                rest = partial(call_each, groups, lambda gid: self._finish(groups[gid]), at_once=len(groups))
+                await going_on(self._client._run, rest)
+
+        return await first.together(requests, [*map(self._size, batches)], take)
+
+    def _is_small(self, batch: _Batch) -> bool:
+        """Whether it is worth the time to make its `_request`."""
+        return True
+
+    async def _in_loop(self, keys: Sequence[bytes]) -> None:
         try:
             if keys and not self._shard_count:
                 self._shard_count = await self._client._shards(self._limit)
         except KvError as error:
-            return dict.fromkeys(keys, error)
+            self._found.update(dict.fromkeys(keys, error))
+            return
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
         for first in range(0, len(keys), SLICE_KEYS):
             if first:
                 await trio.lowlevel.checkpoint()
-            for key in keys[first : first + SLICE_KEYS]:
-                by_shard[shard_of(key, self._shard_count)].append(key)
+            self._sort(keys[first : first + SLICE_KEYS], by_shard)
+        groups = self._by_group(by_shard)
+        await call_each(groups, lambda gid: self._finish(self._divide(groups[gid])), at_once=len(groups))
+
+    def _sort(self, keys: Sequence[bytes], by_shard: defaultdict[int, list[bytes]]) -> None:
+        for key in keys:
+            by_shard[shard_of(key, self._shard_count)].append(key)
+
+    def _by_group(self, by_shard: Mapping[int, list[bytes]]) -> Mapping[int, Mapping[int, list[bytes]]]:
         groups: defaultdict[int, dict[int, list[bytes]]] = defaultdict(dict)
         for shard, some in by_shard.items():
             groups[self._owner(shard)][shard] = some
-        await call_each(groups, lambda gid: self._finish(self._divide(groups[gid])), at_once=len(groups))
-        return self._found
+        return groups
+
+    async def _or_failed(self, send: Callable[[_Batch], Awaitable[list[_Batch]]], batch: _Batch) -> list[_Batch]:
+        try:
+            return await send(batch)
+        except KvError as error:
+            return self._failed(batch, error)
 
     async def _finish(self, batches: list[_Batch]) -> None:
         left: list[_Batch] = []
 
         async def one(number: int) -> None:
             batch = batches[number]
-            try:
-                left.extend(await self._in_turn(batch))
-            except KvError as error:
-                left.extend(self._failed(batch, error))
+            left.extend(await self._or_failed(self._in_turn if batch.request is None else self._timed, batch))
 
         while batches:
             await call_each(range(len(batches)), one)
@@ -263,13 +325,25 @@ class _Puts(_Batches[int]):
     def _size(self, batch: _Batch) -> int:
         return sum([max(len(self.steps[key].value), KEY_BYTES) for key in batch.keys])
 
-    async def _send(self, batch: _Batch) -> list[_Batch]:
+    def _is_small(self, batch: _Batch) -> bool:
+        return sum([len(self.steps[key].value) for key in batch.keys]) < REQUEST_BYTES
+
+    def _command(self, batch: _Batch) -> Put | Transact:
         steps = tuple([self.steps[key] for key in batch.keys])
         key, value, ttl_ms = steps[0]
-        if len(steps) == 1 and ttl_ms is None:
-            self._found[key] = await self._client._write(Put(key, value), self._limit)
+        return Put(key, value) if len(steps) == 1 and ttl_ms is None else Transact((), steps)
+
+    def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
+        command = self._command(batch)
+        decode: Callable[[Reply], Any] = number_of if isinstance(command, Put) else partial(outcome_of, command)
+        return WriteRequest(first, command, encoded(command), decode, self._limit)
+
+    async def _send(self, batch: _Batch) -> list[_Batch]:
+        command, request, client = self._command(batch), batch.request, self._client
+        if isinstance(command, Put):
+            self._found[command.key] = await (request.go_on() if request else client._write(command, self._limit))
         else:
-            done = await self._client._transact(Transact((), steps), self._limit)
+            done = await (request.go_on() if request else client._transact(command, self._limit))
             self._found.update(zip(batch.keys, map(as_number, done.results), strict=True))
         return []
 
@@ -283,15 +357,21 @@ class _Gets(_Batches[Versioned | None]):
     def _size(self, batch: _Batch) -> None:
         return None
 
+    def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
+        if len(batch.keys) == 1:
+            return ReadRequest(first, Method.GET, [batch.keys[0]], batch.shard, self._limit)
+        return ReadRequest(first, Method.GET_MANY, [batch.keys], batch.shard, self._limit)
+
     async def _send(self, batch: _Batch) -> list[_Batch]:
-        shard, keys, moved = batch
+        shard, keys, moved, request = batch
         in_flight = self._client._in_flight[self._owner(shard)]
         if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
-            found = self._found[keys[0]] = await self._client._get(keys[0], self._limit)
+            found = get_result(await request.go_on()) if request else await self._client._get(keys[0], self._limit)
+            self._found[keys[0]] = found
             if found is not None:
                 in_flight.learn_size(len(found.value))
             return self._parts(keys[1:], GET_KEYS)
-        reply = await self._client._read(Method.GET_MANY, [keys], shard, self._limit)
+        reply = await (request.go_on() if request else self._client._read(Method.GET_MANY, [keys], shard, self._limit))
         later, elsewhere, size = [], [], 0
         for key, result in zip(keys, read_result(reply, partial(gets_of, len(keys))), strict=True):
             if not isinstance(result, Code):
@@ -315,6 +395,5 @@ class _Gets(_Batches[Versioned | None]):
 
     def _by_shard(self, keys: list[bytes]) -> list[_Batch]:
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
-        for key in keys:
-            by_shard[shard_of(key, self._shard_count)].append(key)
+        self._sort(keys, by_shard)
         return [_Batch(shard, some, moved=True) for shard, some in by_shard.items()]

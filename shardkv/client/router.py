@@ -246,6 +246,11 @@ class Router:
         hint = self._hints.get(shard)
         return (hint and hint.gid) or self._routing.owner(shard, ahead=False)
 
+    @property
+    def shard_count(self) -> int:
+        """How many shards there are; 0 if that is not known yet."""
+        return 0 if self._routing is None else len(self._routing.current.shards)
+
     def known(self, of: bytes | int) -> tuple[int, GroupCaller | None]:
         """A shard or the shard of a key, and the group to ask first, if that is known. For any thread."""
         if self._routing is None:

@@ -3,26 +3,49 @@
 from __future__ import annotations
 
 import heapq
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from threading import Lock
 from typing import Any, Protocol
 
 import trio
 
-from shardkv.client.background import Runner
-from shardkv.client.in_flight import call_each
+from shardkv.client.background import Runner, going_on
+from shardkv.client.first_attempt import FirstAttempts, ReadRequest
+from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.router import Router
+from shardkv.client.session import read_result
 from shardkv.errors import KvError
-from shardkv.protocol import MAX_PAGE_ROWS
-from shardkv.replies import Page, Row
+from shardkv.protocol import MAX_PAGE_BYTES, MAX_PAGE_ROWS, Method
+from shardkv.replies import Page, Reply, Row, page_of
 
 
 class PageReader(Protocol):
     """What a scan uses of a `Client`."""
 
     _run: Runner
+    _first: FirstAttempts | None
+    _router: Router
+    _in_flight: defaultdict[int, InFlightBytes]
+
+    def _deadline(self, given: Any) -> float | None: ...
 
     async def _shards(self, deadline_s: Any) -> int: ...
 
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any) -> Page: ...
+
+
+def page_args(shard: int, start: bytes, stop: bytes | None, limit: int) -> list[Any]:
+    """The arguments of a SCAN."""
+    return [shard, start, stop, limit, MAX_PAGE_BYTES]
+
+
+def page_in(reply: Reply, in_flight: InFlightBytes) -> Page:
+    """The reply to a SCAN. Its size is an estimate for the next one."""
+    page = read_result(reply, page_of)
+    in_flight.learn_size(sum(len(row.key) + len(row.value) for row in page.rows))
+    return page
 
 
 class Scan:
@@ -46,6 +69,7 @@ class Scan:
         """With a `shard`, only this one is read."""
         self._client = client
         self._start = start
+        """The rows before this key were collected."""
         self._stop = stop
         self._left = limit
         self._page_rows = MAX_PAGE_ROWS
@@ -54,38 +78,124 @@ class Scan:
         self._rows: deque[Row] = deque()
         """The next rows. They stay here if the step that read them is cancelled."""
         self._merging = trio.Lock()
+        self._guard = Lock()
+        """For the rows, the pages and what is wanted. Steps run in the caller's thread, and in that of the client's loop."""
         self._heap: list[tuple[bytes, int]] = []
         self._pages: dict[int, list[Row]] = {}
         self._after: dict[int, bytes | None] = {}
         """Where the next page of a shard begins; None after the last page."""
         self._wanted = None if shard is None else {shard: start}
+        self._numbers = [*(self._wanted or ())]
+        """The shards."""
+        self._is_whole = True
+        """Whether the invariant holds."""
 
     def __aiter__(self) -> Scan:
         return self
 
     async def __anext__(self) -> Row:
-        if not self._rows:
-            await self._client._run(self._merge)
-        if not self._rows:
-            raise StopAsyncIteration
+        while not self._rows:
+            with self._guard:
+                self._mend()
+                if not self._rows and (self._left == 0 or (self._wanted == {} and not self._heap)):
+                    raise StopAsyncIteration
+            if not await self._merge_in_caller():
+                await self._client._run(self._merge)
         return self._rows.popleft()
 
+    async def _merge_in_caller(self) -> bool:
+        """As `_merge`, with first attempts. False if nothing was done."""
+        client, first = self._client, self._client._first
+        if first is None or not (count := client._router.shard_count):
+            return False
+        wanted, limit = self._now_wanted(count), client._deadline(self._deadline)
+        if len(wanted) > CALLS_AT_ONCE:
+            return False
+        requests = {
+            shard: ReadRequest(first, Method.SCAN, page_args(shard, start, self._stop, self._most_rows()), shard, limit)
+            for shard, start in wanted.items()
+        }
+
+        async def one(shard: int) -> None:
+            reply = await requests[shard].go_on()
+            self._take(shard, wanted[shard], page_in(reply, client._in_flight[client._router.owner(shard)]))
+
+        async def take() -> None:
+            for shard in [shard for shard, request in requests.items() if request.is_over]:
+                await one(shard)
+            if left := [shard for shard, request in requests.items() if not request.is_over]:
+                await going_on(client._run, partial(_each, left, one))
+
+        if requests and not await first.together([*requests.values()], [None] * len(requests), take):
+            return False
+        self._collect()
+        return True
+
     async def _merge(self) -> None:
-        """Collect the next rows, until a shard needs its next page. The lock is for clients in the background: a
-        cancelled step may still be running there when the next one begins."""
+        """Read the pages that are wanted, and collect the next rows. If reading a page fails, it stays wanted. The lock is
+        for clients in the background: a cancelled step may still be running there when the next one begins."""
+
+        async def one(shard: int) -> None:
+            start = wanted[shard]
+            page = await self._client._page(shard, start, self._stop, self._most_rows(), self._deadline)
+            self._take(shard, start, page)
+
         async with self._merging:
-            if self._rows or self._left == 0:
-                return
+            if not self._rows:
+                wanted = self._now_wanted(await self._client._shards(self._deadline) if self._wanted is None else 0)
+                await _each(wanted, one)
+                self._collect()
+
+    def _mend(self) -> None:
+        """First under `_guard`. If Ctrl-C has ended a change half way, the pages are read again from `_start`."""
+        if not self._is_whole:
+            self._heap, self._pages, self._after = [], {}, {}
+            self._wanted = dict.fromkeys(self._numbers, self._start)
+            self._is_whole = True
+
+    def _now_wanted(self, shard_count: int) -> dict[int, bytes]:
+        with self._guard:
+            self._mend()
             if self._wanted is None:
-                self._wanted = dict.fromkeys(range(await self._client._shards(self._deadline)), self._start)
-            if self._wanted:
-                await self._fill(self._wanted)
+                self._numbers = [*range(shard_count)]
+                self._wanted = dict.fromkeys(self._numbers, self._start)
+            return dict(self._wanted)
+
+    def _most_rows(self) -> int:
+        return min(self._left or self._page_rows, self._page_rows)
+
+    def _take(self, shard: int, start: bytes, page: Page) -> None:
+        """Keep a page, unless another step has read it first."""
+        rows, after = page
+        with self._guard:
+            self._mend()
+            if self._wanted is None or self._wanted.get(shard) != start:
+                return
+            self._is_whole = False
+            if rows:
+                self._pages[shard] = rows[::-1]
+                self._after[shard] = after
+                heapq.heappush(self._heap, (rows[0].key, shard))
+            if rows or after is None:
+                del self._wanted[shard]
+            else:  # all rows of the page have expired
+                self._wanted[shard] = after
+            self._is_whole = True
+
+    def _collect(self) -> None:
+        """Collect the next rows, until a shard needs its next page."""
+        with self._guard:
+            self._mend()
+            if self._rows or self._wanted is None:
+                return
+            self._is_whole = False
             rows: list[Row] = []
             while self._heap and not self._wanted and len(rows) < self._page_rows and len(rows) != self._left:
                 rows.append(self._pop(self._wanted))
-            if self._left is not None:
-                self._left -= len(rows)
-            self._rows.extend(rows)
+            if rows:
+                left = None if self._left is None else self._left - len(rows)
+                self._start, self._left, self._rows = rows[-1].key + b"\0", left, deque(rows)
+            self._is_whole = True
 
     def _pop(self, wanted: dict[int, bytes]) -> Row:
         """Take the next row. If it was the last one of its page and the shard has more, ask for the next page."""
@@ -98,21 +208,8 @@ class Scan:
             wanted[shard] = after
         return row
 
-    async def _fill(self, wanted: dict[int, bytes]) -> None:
-        """Read the pages that are wanted. If reading one fails, it stays wanted."""
 
-        async def one(shard: int) -> None:
-            limit = min(self._left or self._page_rows, self._page_rows)
-            rows: list[Row] = []
-            after: bytes | None = wanted[shard]
-            while after is not None and not rows:  # all rows of a page may have expired
-                rows, after = await self._client._page(shard, after, self._stop, limit, self._deadline)
-            del wanted[shard]
-            if rows:
-                self._pages[shard] = rows[::-1]
-                self._after[shard] = after
-                heapq.heappush(self._heap, (rows[0].key, shard))
-
-        for failed in (await call_each(list(wanted), one)).values():
-            if isinstance(failed, KvError):
-                raise failed
+async def _each(shards: Iterable[int], read: Callable[[int], Awaitable[None]]) -> None:
+    for failed in (await call_each(shards, read)).values():
+        if isinstance(failed, KvError):
+            raise failed

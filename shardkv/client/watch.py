@@ -24,7 +24,6 @@ from typing import Any, Protocol, Self
 import trio
 
 from shardkv.client.group_caller import GroupCaller, another_format
-from shardkv.client.router import Router
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
 from shardkv.errors import Maybe, Unavailable
@@ -99,7 +98,6 @@ class _Shard:
 class ChangeReader(PageReader, Protocol):
     """What a watch uses of a `Client`."""
 
-    _router: Router
     _lookouts: Lookouts
 
     def here(self) -> ChangeReader:

@@ -153,9 +153,11 @@ MACHINES = (
         "a-failed-page-is-skipped",
         "a scan that goes on after an error leaves out the shard whose page it could not get",
         (
-            Edit("shardkv.client.scan", "            del wanted[shard]\n", ""),
+            Edit("shardkv.client.scan", "start = wanted[shard]\n", "start = self._wanted.pop(shard)\n"),
             Edit(
-                "shardkv.client.scan", "after: bytes | None = wanted[shard]", "after: bytes | None = wanted.pop(shard)"
+                "shardkv.client.scan",
+                "self._take(shard, start, page)",
+                "self._wanted[shard] = start; self._take(shard, start, page)",
             ),
         ),
     ),

@@ -1,13 +1,17 @@
 """The first attempt of a call is made where the caller is. Whatever happens to it, the outcome is the same everywhere."""
 
 import asyncio
+import heapq
 import os
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -55,6 +59,11 @@ def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encry
     try:
         with connect(cluster.address, token=replace(find_token(), encrypt=encrypted).text, ca="") as kv:
             ready(kv)
+            assert kv.put_many({"a": b"1", "b": b"2"}) == {"a": 1, "b": 1} and kv.put_many({"a": b"1"}) == {"a": 2}
+            assert kv.get_many(["a", "b"]) == {"a": (b"1", 2), "b": (b"2", 1)} and kv.get_many(["a"]) == {
+                "a": (b"1", 2)
+            }
+            assert kv.scan(stop="c") == [(b"a", b"1", 2), (b"b", b"2", 1)]
             assert kv.put("k", b"v", version=1) == 2 and kv.get("k") == (b"v", 2) and kv.ttl("k") is None
             assert kv.txn(txn.get("k")).results == [(b"v", 2)] and kv.delete("k") == 2 and kv.get("k", None) is None
             assert kv.in_loop == 0
@@ -79,6 +88,29 @@ def test_the_loop_takes_over_after_a_fault_and_a_write_takes_effect_once(cluster
         assert first == last and server == (fault[4:] if fault.startswith("new") else "first")
         assert kv.add("n") == (3 if call == "add" else 2)
         assert kv.client._session.of(0).open == {}
+
+
+@everywhere
+@pytest.mark.parametrize("fault", ["lose_reply", "lose_connection", "new_leader", "new_group"])
+def test_the_loop_takes_over_only_what_is_missing_of_a_call_on_many_shards(connect, fault):
+    cluster, keys = Faulty(shards=3), [b"%02d" % number for number in range(20)]
+    try:
+        with connect(cluster.address, deadline_s=LIMIT_S) as kv:
+            kv.put_many(dict.fromkeys(keys, b"old"))
+            for name, args, expected in (
+                ("put_many", [dict.fromkeys(keys, b"new")], dict.fromkeys(keys, 2)),
+                ("get_many", [keys], dict.fromkeys(keys, (b"new", 2))),
+                ("scan", [], [(key, b"new", 2) for key in keys]),
+            ):
+                if name == "put_many" or fault != "new_group":  # the shard moves once
+                    cluster.faults.append(
+                        getattr(cluster, fault)() if fault.startswith("new") else getattr(cluster, fault)
+                    )
+                assert getattr(kv, name)(*args) == expected and not cluster.faults
+            assert not any(kv.client._session.of(shard).open for shard in range(3))
+            assert not any(one._outside or one._taken for one in kv.client._in_flight.values())
+    finally:
+        cluster.end()
 
 
 @everywhere
@@ -121,6 +153,9 @@ def test_at_the_deadline_a_write_is_unknown_and_a_read_has_failed(cluster, conne
             kv.put("k", b"v", deadline_s=deadline_s)
         with pytest.raises(shardkv.Unavailable, match=f"no answer in {deadline_s} s"):
             kv.get("k", deadline_s=deadline_s)
+        with pytest.raises(shardkv.Unavailable, match=f"no answer in {deadline_s} s"):
+            kv.scan(deadline_s=deadline_s)
+        assert {*map(type, kv.put_many({"a": b"", "b": b""}, deadline_s=deadline_s).values())} == {shardkv.Maybe}
         assert kv.client._session.of(0).open == {}
 
 
@@ -272,6 +307,34 @@ def test_ctrl_c_while_a_frame_is_half_sent_ends_only_that_call(cluster, monkeypa
         with pytest.raises(KeyboardInterrupt):
             kv.put("k", b"half")
         assert kv.put("k", b"whole") == 2 and kv.opened()._session.of(0).open == {}
+
+
+@pytest.mark.parametrize("name", ["heappop", "heappush"])
+def test_a_scan_that_ctrl_c_has_interrupted_in_its_merge_goes_on_whole(name, monkeypatch):
+    def interrupt(*args):
+        found = real(*args)
+        if next(calls) in (1, 9):
+            raise KeyboardInterrupt
+        return found
+
+    cluster, keys, real, calls = (
+        Faulty(shards=3),
+        [b"%02d" % number for number in range(30)],
+        getattr(heapq, name),
+        count(),
+    )
+    try:
+        with shardkv.connect_sync(cluster.address) as kv:
+            kv.put_many(dict.fromkeys(keys, b""))
+            monkeypatch.setattr("shardkv.client.scan.heapq", SimpleNamespace(**{**vars(heapq), name: interrupt}))
+            rows, found = kv.scan(limit=25), []
+            rows._scan._page_rows = 4
+            for _ in range(3):
+                with suppress(KeyboardInterrupt):
+                    found.extend(row.key for row in rows)
+            assert found == keys[:25]
+    finally:
+        cluster.end()
 
 
 def test_ctrl_c_while_a_thread_waits_keeps_the_connection(cluster, patient):
