@@ -2,6 +2,7 @@
 
 What is sent in one turn of the event loop leaves in one write per connection. Nothing here blocks the caller. If
 something cannot be sent soon, a message to a peer is dropped, and a call fails. `tcp_server` is the other side.
+`tcp_shared` opens the connections to callers in other threads.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ many, scan, watch, lock            calls on many keys, scans, watches and locks
 first_attempt                      the usual case of a call, done where the caller is
 drivers, asyncio_driver            one request and its reply: on Trio, in a thread, on asyncio
 background                         a Trio loop for clients on asyncio and in threads
+core                               a read or a write, until its outcome or its deadline
+options                            the arguments of `connect`
 api                                `connect` and `Client`
 """
 

@@ -1,7 +1,6 @@
 """The client of a cluster: `connect` on Trio and asyncio, `connect_sync` in scripts and threads.
 
-All operations are methods of `Client`. The caller makes the first attempt itself (`shardkv.client.first_attempt`). The rest
-of the work runs on Trio: for callers on asyncio or in a plain thread, in a background thread (`shardkv.client.background`).
+All operations are methods of `Client`. They check their arguments, and `shardkv.client.core` makes the requests.
 
 **The guarantees**:
 
@@ -13,14 +12,11 @@ of the work runs on Trio: for callers on asyncio or in a plain thread, in a back
 from __future__ import annotations
 
 import os
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from copy import copy
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial, wraps
-from pathlib import Path
 from random import Random, SystemRandom
 from types import TracebackType
 from typing import (
@@ -30,7 +26,6 @@ from typing import (
     Literal,
     ParamSpec,
     Self,
-    TypedDict,
     TypeVar,
     Unpack,
 )
@@ -40,36 +35,36 @@ import trio
 from shardkv import txn
 from shardkv.arguments import NO_TTL, key_bytes, row_limit, ttl_ms, value_bytes, version_number
 from shardkv.client import many
-from shardkv.client.background import Background, Runner, loop, run_here
-from shardkv.client.compare import compared_keys, write_compared
+from shardkv.client.background import Background, loop, run_here
 from shardkv.client.controller_caller import ControllerCaller
+from shardkv.client.core import _DEFAULT, ClientCore
 from shardkv.client.drivers import ThreadDriver, TrioDriver
-from shardkv.client.first_attempt import FirstAttempts, ReadRequest, WriteRequest
-from shardkv.client.group_caller import Begun, GroupCaller, after_a_lost_reply
-from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.first_attempt import FirstAttempts
+from shardkv.client.group_caller import GroupCaller
 from shardkv.client.lock import Lock, SyncLock
 from shardkv.client.opening import only_async_with
+from shardkv.client.options import Options as Options
+from shardkv.client.options import Where as Where
+from shardkv.client.options import _located as _located
+from shardkv.client.options import find_token as find_token
 from shardkv.client.router import (
     QUERY,
     QUERY_FIELDS,
-    GroupFinder,
     Router,
     Routing,
     SingleGroupRouter,
     routing_of,
 )
-from shardkv.client.scan import Scan, page_args, page_in
-from shardkv.client.session import ClientSession, Write, encoded, get_result, read_result, result_of
+from shardkv.client.scan import Scan
+from shardkv.client.session import get_result, read_result
 from shardkv.client.watch import Lookouts, Watch
-from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
+from shardkv.errors import KvError, LockLost, Maybe, NoKey, Refused, VersionMismatch
 from shardkv.protocol import (
     Check,
     Code,
     Delete,
     DeleteStep,
     GetStep,
-    KeyCommand,
     Method,
     Put,
     SetStep,
@@ -77,17 +72,12 @@ from shardkv.protocol import (
     Transact,
 )
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
-from shardkv.raftlog.net.tls import caller_context
 from shardkv.replies import (
     Change,
     KeyRead,
-    Page,
-    Reply,
     Row,
     StepResult,
     TxnOutcome,
@@ -96,27 +86,17 @@ from shardkv.replies import (
     as_read,
     code_in,
     decode_reply,
-    number_of,
-    outcome_of,
     ttl_ms_of,
 )
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
 
 # --- one client ------------------------------------------------------------------------------------------------------
 
 DEADLINE_S = 10.0
 """The default deadline of a call, in seconds."""
 
-RELEASE_S = 1.0
-"""How long a client that closes may wait for its groups to drop the values in its last replies."""
-
-_DEFAULT: Any = object()
 _NONE: Any = object()
-_NO_DEADLINE = nullcontext()
-"""Any number of writes may wait without a deadline. Each object that one of them keeps, such as a cancel scope or a
-closure, is work for the garbage collector, again and again."""
 K = TypeVar("K", bound=str | bytes)
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -124,7 +104,7 @@ T = TypeVar("T")
 Default = TypeVar("Default")
 
 
-class Client:
+class Client(ClientCore):
     """Get, put, delete and scan, from any number of tasks at once. Use `shardkv.connect` to make one.
 
     Each call can have a deadline in seconds; None means that it waits for ever. A key is a str or bytes of at most
@@ -140,22 +120,12 @@ class Client:
         sessions: bool = True,
         resend: bool = False,
     ) -> None:
-        self._router = router
-        # The public methods check their arguments in the caller's thread. `_run` then does the work on Trio.
-        self._run: Runner = run_here
+        super().__init__(router, sessions=sessions, resend=resend)
         self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
         self._before_look: Callable[[], Awaitable[None]] | None = None
         """On Trio, each call lets other tasks run, and can be cancelled."""
-        self._direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
-        """Commits a write in the caller's thread, which waits for the disk (`open_sync`). None: send it to the server."""
-        self._first: FirstAttempts | None = None
-        """Makes the first attempt of a call where the caller is, if the network is TCP."""
         self.deadline_s = deadline_s
-        self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
-        self._session = ClientSession(router.rng) if sessions else None
-        self._resend = resend
-        self._is_urgent = False
         self._lookouts = Lookouts()
 
     def here(self) -> Client:
@@ -171,9 +141,6 @@ class Client:
     def requests_sent(self) -> int:
         """How many requests this client has sent."""
         return self._router.rpc.requests_sent
-
-    def _deadline(self, given: Any) -> float | None:
-        return self.deadline_s if given is _DEFAULT else given
 
     # --- one key -----------------------------------------------------------------------------------------------------
 
@@ -193,9 +160,6 @@ class Client:
         if default is _NONE:
             raise NoKey(f"no such key: {key!r}")
         return default
-
-    async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None:
-        return get_result(await self._read(Method.GET, [raw], raw, deadline_s))
 
     async def put(
         self,
@@ -334,119 +298,6 @@ class Client:
         done = await self._run_transact(command, deadline_s)
         return txn.TxnResult(done.held, [_step_result(result) for result in done.results])
 
-    def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
-        """`_read`, from the caller's thread."""
-        if (first := self._first) is not None:
-            return first.alone(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
-        return self._run(partial(self._read, method, args, of, deadline_s))
-
-    async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
-        """`_write`, from the caller's thread."""
-        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
-            return result_of(reply, number_of)
-        if (first := self._first) is not None:
-            limit = self._deadline(deadline_s)
-            return await first.alone(WriteRequest(first, command, encoded(command), number_of, limit))
-        return await self._run(partial(self._write, command, deadline_s))
-
-    async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
-        """`_transact`, from the caller's thread."""
-        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
-            return result_of(reply, partial(outcome_of, command))
-        if (first := self._first) is not None and (data := _unless_too_long(command)):
-            limit = self._deadline(deadline_s)
-            return await first.alone(WriteRequest(first, command, data, partial(outcome_of, command), limit))
-        return await self._run(partial(self._transact, command, deadline_s))
-
-    async def _read(
-        self,
-        method: Method,
-        args: list[Any],
-        of: bytes | int,
-        deadline_s: Any = _DEFAULT,
-        *,
-        ask_again_s: float | None = None,
-        begun: Begun | None = None,
-    ) -> Reply:
-        """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
-        says when to repeat the request."""
-        limit = self._deadline(deadline_s)
-        finder = GroupFinder(self._router, of)
-        with _until(limit, begun):
-            await finder.start()
-            return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
-        raise Unavailable(finder.timeout_text(limit))
-
-    def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Awaitable[int]:
-        """Do a command on one key. Its result is a version."""
-        assert not isinstance(command, Transact), "that is for `_transact`"
-        return self._send(command, encoded(command), number_of, self._deadline(deadline_s))
-
-    async def _transact(self, command: Transact, deadline_s: Any = _DEFAULT) -> TxnOutcome:
-        """Do a transaction."""
-        limit = self._deadline(deadline_s)
-        try:
-            data = encoded(command)
-        except Refused:
-            if not compared_keys(command):
-                raise
-            return await write_compared(command, self._get, self._transact, limit)
-        return await self._send(command, data, partial(outcome_of, command), limit)
-
-    async def _send(
-        self,
-        command: KeyCommand,
-        data: bytes,
-        decode: Callable[[Reply], T],
-        limit: float | None,
-        write: Write | None = None,
-        begun: Begun | None = None,
-    ) -> T:
-        """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
-        place in the session, and all attempts. If the first attempt has `begun`, the caller has made the `write`."""
-        finder = GroupFinder(self._router, command.key)
-        answered = False
-        try:
-            with _until(limit, begun):
-                shard = await finder.start()
-                session = None if self._session is None else self._session.of(shard)
-                if write is None:
-                    if session is not None:
-                        await session.enter(finder, urgent=self._is_urgent)
-                    write = Write(command, data, session, self._resend)
-                    write.begin()
-                while True:
-                    group = await finder.group() if begun is None else begun.group
-                    if group.is_crowded and not self._is_urgent and begun is None:
-                        await group.wait_turn(in_session=session is not None)
-                    reply, begun = await write.attempt(group, begun), None
-                    if reply is None:
-                        await finder.silent(group)
-                    elif reply.code is Code.WRONG_GROUP:
-                        await finder.refused(reply)
-                    else:
-                        finder.served(group)
-                        answered = True
-                        return write.finish(reply, decode)
-            uncertain = write is not None and write.uncertain
-            raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
-        except Refused as refused:
-            if write is not None and write.uncertain and not answered:
-                raise after_a_lost_reply(refused) from refused
-            raise
-        finally:
-            if write is not None:
-                write.end()
-
-    async def _release_values(self) -> None:
-        """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
-        before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
-        with trio.move_on_after(RELEASE_S):
-            await call_each(self._kept_values(), lambda key: self._transact(Transact((Check(key),), ()), None))
-
-    def _kept_values(self) -> list[bytes]:
-        return [] if self._session is None else self._session.kept_values()
-
     # --- many keys ---------------------------------------------------------------------------------------------------
 
     async def get_many(self, keys: Iterable[K], *, deadline_s: float | None = _DEFAULT) -> dict[K, Versioned | KvError]:
@@ -524,21 +375,6 @@ class Client:
         exact = key is not None
         return Watch(self, key_bytes(key if exact else prefix), exact, after)
 
-    async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
-        """How many shards there are. Raises `Unavailable` if the controllers do not reply before the deadline."""
-        limit = self._deadline(deadline_s)
-        with trio.move_on_after(float("inf") if limit is None else limit):
-            return len((await self._router.config()).shards)
-        raise Unavailable(GroupFinder(self._router, 0).timeout_text(limit))
-
-    async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
-        """One page of one shard."""
-        args = page_args(shard, start, stop, limit)
-        in_flight = self._in_flight[self._router.owner(shard)]
-        seconds = self._deadline(deadline_s)
-        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
-        return page_in(reply, in_flight)
-
     async def _old_page(
         self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any
     ) -> tuple[list[Row], bool]:
@@ -554,20 +390,6 @@ class Client:
             return object.__getattribute__(self, "_old_page" if name == "page" else name)
 
 
-def _unless_too_long(command: Transact) -> bytes | None:
-    try:
-        return encoded(command)
-    except Refused:  # `_transact` may find another way
-        return None
-
-
-def _until(limit: float | None, begun: Begun | None) -> AbstractContextManager[object]:
-    """Ends a block at the deadline of its call."""
-    if limit is None:
-        return _NO_DEADLINE
-    return trio.move_on_after(limit) if begun is None else trio.move_on_at(begun.began + limit)
-
-
 def _step_result(result: StepResult) -> Any:
     """As `TxnResult` has it."""
     return Versioned(result.value, result.version) if isinstance(result, KeyRead) else _as_sent(result)
@@ -581,37 +403,6 @@ def _as_sent(result: StepResult) -> Any:
 
 
 # --- connecting ------------------------------------------------------------------------------------------------------
-
-Where = str | os.PathLike[str] | Sequence[str]
-"""A cluster: the "host:port" of a controller, several in a list or with commas between them, or the cluster's
-directory, which contains `cluster.toml`."""
-
-
-class Options(TypedDict, total=False):
-    """The options of a client. All may be left out."""
-
-    deadline_s: float | None
-    """How long a call may take, in seconds, unless the call has its own deadline. The default is 10. None means for
-    ever."""
-    token: str
-    """The token that this client proves to the servers. It decides what the client may do. By default it is the variable
-    SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`, SHARDKV_DIR or
-    `shardkv-data`."""
-    ca: str | os.PathLike[str] | None
-    """A file with the certificate authority of the cluster. On encrypted connections the client then accepts only servers
-    whose certificate it has signed. By default it is the variable SHARDKV_CA, or `ca.crt` in the cluster's directory.
-    With "" the client accepts any certificate."""
-    cluster: bytes
-    """The cluster's id. The client then refuses to talk to any other cluster that listens at the same addresses."""
-    sessions: bool
-    """If False, the servers do not have to remember this client. But a write whose reply is lost is not sent again,
-    and raises `Maybe`."""
-    resend: bool
-    """Only with `sessions=False`. After a lost reply, a put with a version is sent again, as the labs' clerk does it.
-    It raises `Maybe` only if the key has another version by then. Use this only if nobody deletes keys: after a delete,
-    a put with version 0 can take effect a second time."""
-    routes: Mapping[str, str] | None
-    """Other addresses to dial: the client dials `routes[address]` instead of `address`."""
 
 
 def make_client(
@@ -656,54 +447,6 @@ def make_group_client(
     """A client of a single group that is not sharded: a kvsrv or a kvraft."""
     router = SingleGroupRouter(GroupCaller(rpc, gid, addresses, rng=rng), rng)
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
-
-
-def find_token(
-    folder: Path | None = None, text: str | None = None, ca: str | os.PathLike[str] | None = None
-) -> Token | None:
-    """The token that this process should use, with its certificate authority; see `Options`. The arguments are the
-    cluster's directory, the token and the authority, if the caller has named them. Raises `ValueError`."""
-    folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_FOLDER)
-    if text is not None:
-        token = Token.parse(text) if text else None
-    elif text := os.environ.get("SHARDKV_TOKEN"):
-        try:
-            token = Token.parse(text)
-        except ValueError as error:
-            raise ValueError(f"SHARDKV_TOKEN: {error}") from None
-    else:
-        try:
-            token = Token.parse(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES))
-        except OSError:
-            token = None
-        except ValueError as error:
-            raise ValueError(f"{folder / TOKEN_FILE}: {error}") from None
-    if ca is None:
-        ca = os.environ.get("SHARDKV_CA") or (folder / CA_FILE if os.path.lexists(folder / CA_FILE) else "")
-    if token is None or not ca:
-        return token
-    caller_context(path := user_path(ca).absolute())
-    return replace(token, ca=path)
-
-
-def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
-    """The addresses of the controllers, and the options, with what the cluster's directory says. Raises `ValueError`."""
-    if unknown := sorted(options.keys() - Options.__annotations__.keys()):
-        raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
-    folder = None
-    try:
-        addresses = address_list(where)
-    except ValueError:
-        if not isinstance(where, str | os.PathLike):
-            raise
-        folder = user_path(where)
-        if isinstance(where, str) and ":" in where and "/" not in where and not folder.exists():
-            raise
-        addresses, cluster = read_contact(folder)
-        options = {**options, "cluster": cluster}
-    if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
-        options = {**options, "token": token.text, "ca": token.ca or ""}
-    return tuple(addresses), options
 
 
 def _unopened(

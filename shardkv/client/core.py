@@ -1,0 +1,228 @@
+"""The reads and writes that the operations of a `Client` consist of, each until its outcome or its deadline.
+
+The caller makes the first attempt itself (`first_attempt`). The rest runs in the client's loop, on Trio. For callers on
+asyncio or in a plain thread, that loop is in a background thread (`background`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import (
+    Any,
+    TypeVar,
+)
+
+import trio
+
+from shardkv.client.background import Runner, run_here
+from shardkv.client.compare import compared_keys, write_compared
+from shardkv.client.first_attempt import FirstAttempts, ReadRequest, WriteRequest
+from shardkv.client.group_caller import Begun, after_a_lost_reply
+from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
+from shardkv.client.router import (
+    GroupFinder,
+    Router,
+)
+from shardkv.client.scan import page_args, page_in
+from shardkv.client.session import ClientSession, Write, encoded, get_result, result_of
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.protocol import (
+    Check,
+    Code,
+    Delete,
+    KeyCommand,
+    Method,
+    Put,
+    Transact,
+)
+from shardkv.replies import (
+    Page,
+    Reply,
+    TxnOutcome,
+    Versioned,
+    number_of,
+    outcome_of,
+)
+
+RELEASE_S = 1.0
+"""How long a client that closes may wait for its groups to drop the values in its last replies."""
+
+_DEFAULT: Any = object()
+_NO_DEADLINE = nullcontext()
+"""Any number of writes may wait without a deadline. Each object that one of them keeps, such as a cancel scope or a
+closure, is work for the garbage collector, again and again."""
+T = TypeVar("T")
+
+
+class ClientCore:
+    """What a `Client` is below its public methods."""
+
+    deadline_s: float | None
+
+    def __init__(self, router: Router, *, sessions: bool, resend: bool) -> None:
+        self._router = router
+        self._run: Runner = run_here
+        """Does work in the client's loop."""
+        self._direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
+        """Commits a write in the caller's thread, which waits for the disk (`open_sync`). None: send it to the server."""
+        self._first: FirstAttempts | None = None
+        """Makes the first attempt of a call where the caller is, if the network is TCP."""
+        self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
+        self._session = ClientSession(router.rng) if sessions else None
+        self._resend = resend
+        self._is_urgent = False
+
+    def _deadline(self, given: Any) -> float | None:
+        return self.deadline_s if given is _DEFAULT else given
+
+    def _kept_values(self) -> list[bytes]:
+        return [] if self._session is None else self._session.kept_values()
+
+    # --- where the caller is -----------------------------------------------------------------------------------------
+
+    def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
+        """`_read`, from the caller's thread."""
+        if (first := self._first) is not None:
+            return first.alone(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
+        return self._run(partial(self._read, method, args, of, deadline_s))
+
+    async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
+        """`_write`, from the caller's thread."""
+        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
+            return result_of(reply, number_of)
+        if (first := self._first) is not None:
+            limit = self._deadline(deadline_s)
+            return await first.alone(WriteRequest(first, command, encoded(command), number_of, limit))
+        return await self._run(partial(self._write, command, deadline_s))
+
+    async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
+        """`_transact`, from the caller's thread."""
+        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
+            return result_of(reply, partial(outcome_of, command))
+        if (first := self._first) is not None and (data := _unless_too_long(command)):
+            limit = self._deadline(deadline_s)
+            return await first.alone(WriteRequest(first, command, data, partial(outcome_of, command), limit))
+        return await self._run(partial(self._transact, command, deadline_s))
+
+    # --- in the client's loop ----------------------------------------------------------------------------------------
+
+    async def _get(self, raw: bytes, deadline_s: float | None) -> Versioned | None:
+        return get_result(await self._read(Method.GET, [raw], raw, deadline_s))
+
+    async def _read(
+        self,
+        method: Method,
+        args: list[Any],
+        of: bytes | int,
+        deadline_s: Any = _DEFAULT,
+        *,
+        ask_again_s: float | None = None,
+        begun: Begun | None = None,
+    ) -> Reply:
+        """Read from the group that serves a shard, or the shard of a key. If the reply may take any time, `ask_again_s`
+        says when to repeat the request."""
+        limit = self._deadline(deadline_s)
+        finder = GroupFinder(self._router, of)
+        with _until(limit, begun):
+            await finder.start()
+            return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
+        raise Unavailable(finder.timeout_text(limit))
+
+    def _write(self, command: KeyCommand, deadline_s: Any = _DEFAULT) -> Awaitable[int]:
+        """Do a command on one key. Its result is a version."""
+        assert not isinstance(command, Transact), "that is for `_transact`"
+        return self._send(command, encoded(command), number_of, self._deadline(deadline_s))
+
+    async def _transact(self, command: Transact, deadline_s: Any = _DEFAULT) -> TxnOutcome:
+        """Do a transaction."""
+        limit = self._deadline(deadline_s)
+        try:
+            data = encoded(command)
+        except Refused:
+            if not compared_keys(command):
+                raise
+            return await write_compared(command, self._get, self._transact, limit)
+        return await self._send(command, data, partial(outcome_of, command), limit)
+
+    async def _send(
+        self,
+        command: KeyCommand,
+        data: bytes,
+        decode: Callable[[Reply], T],
+        limit: float | None,
+        write: Write | None = None,
+        begun: Begun | None = None,
+    ) -> T:
+        """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
+        place in the session, and all attempts. If the first attempt has `begun`, the caller has made the `write`."""
+        finder = GroupFinder(self._router, command.key)
+        answered = False
+        try:
+            with _until(limit, begun):
+                shard = await finder.start()
+                session = None if self._session is None else self._session.of(shard)
+                if write is None:
+                    if session is not None:
+                        await session.enter(finder, urgent=self._is_urgent)
+                    write = Write(command, data, session, self._resend)
+                    write.begin()
+                while True:
+                    group = await finder.group() if begun is None else begun.group
+                    if group.is_crowded and not self._is_urgent and begun is None:
+                        await group.wait_turn(in_session=session is not None)
+                    reply, begun = await write.attempt(group, begun), None
+                    if reply is None:
+                        await finder.silent(group)
+                    elif reply.code is Code.WRONG_GROUP:
+                        await finder.refused(reply)
+                    else:
+                        finder.served(group)
+                        answered = True
+                        return write.finish(reply, decode)
+            uncertain = write is not None and write.uncertain
+            raise (Maybe if uncertain else Unavailable)(finder.timeout_text(limit))
+        except Refused as refused:
+            if write is not None and write.uncertain and not answered:
+                raise after_a_lost_reply(refused) from refused
+            raise
+        finally:
+            if write is not None:
+                write.end()
+
+    async def _release_values(self) -> None:
+        """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
+        before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
+        with trio.move_on_after(RELEASE_S):
+            await call_each(self._kept_values(), lambda key: self._transact(Transact((Check(key),), ()), None))
+
+    async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
+        """How many shards there are. Raises `Unavailable` if the controllers do not reply before the deadline."""
+        limit = self._deadline(deadline_s)
+        with trio.move_on_after(float("inf") if limit is None else limit):
+            return len((await self._router.config()).shards)
+        raise Unavailable(GroupFinder(self._router, 0).timeout_text(limit))
+
+    async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
+        """One page of one shard."""
+        args = page_args(shard, start, stop, limit)
+        in_flight = self._in_flight[self._router.owner(shard)]
+        seconds = self._deadline(deadline_s)
+        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
+        return page_in(reply, in_flight)
+
+
+def _unless_too_long(command: Transact) -> bytes | None:
+    try:
+        return encoded(command)
+    except Refused:  # `_transact` may find another way
+        return None
+
+
+def _until(limit: float | None, begun: Begun | None) -> AbstractContextManager[object]:
+    """Ends a block at the deadline of its call."""
+    if limit is None:
+        return _NO_DEADLINE
+    return trio.move_on_after(limit) if begun is None else trio.move_on_at(begun.began + limit)
