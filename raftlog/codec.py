@@ -93,6 +93,29 @@ def dumps(value: Any) -> bytes:
     return cbor2.dumps(value)
 
 
+def dumps_plain(value: Any) -> bytes:
+    """The same as `dumps`, for a program's own thread. For each list, cbor2 calls Python code and ignores its exceptions,
+    so a Ctrl-C that comes then would be lost."""
+    parts: list[bytes] = []
+    _add_plain(parts, value)
+    return b"".join(parts)
+
+
+def _add_plain(parts: list[bytes], value: Any) -> None:
+    kind = type(value)
+    if kind is bytes:
+        parts.append(head(2, len(value)))
+        parts.append(value)
+    elif kind is int and 0 <= value < 1 << 64:
+        parts.append(head(0, value))
+    elif kind is list:
+        parts.append(head(4, len(value)))
+        for item in value:
+            _add_plain(parts, item)
+    else:
+        parts.append(b"\xf6" if value is None else dumps(value))
+
+
 def dumps_numbers(numbers: Sequence[int]) -> bytes:
     """The same as `dumps` for a short array of numbers from 0 to 2^64 - 1, in a third of the time."""
     data = head(4, len(numbers))

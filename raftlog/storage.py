@@ -35,6 +35,7 @@ from shardkv.raftlog.codec import (
     CodecError,
     array,
     dumps,
+    dumps_plain,
     loads,
     pack_entry,
     pack_hard_state,
@@ -274,7 +275,7 @@ def read_time(txn: ReadTxn) -> int:
 def write_clock(txn: WriteTxn, stored: StoredTime | None, boot: int = 0) -> None:
     """Write the group's time with this peer's wall time, unless it is None. `boot` is 0 without a log."""
     if stored is not None:
-        txn.put("meta", b"clock", dumps([*stored, boot]))
+        txn.put("meta", b"clock", dumps_plain([*stored, boot]))
 
 
 def read_clock(txn: ReadTxn, boot: int = 0) -> StoredTime | None:

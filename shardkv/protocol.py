@@ -15,7 +15,7 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
-from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES, OPERATIONS_LEVEL
 
@@ -515,11 +515,11 @@ def split_epoch(data: bytes) -> tuple[int, bytes]:
 def encode_command(command: Command) -> bytes:
     """The command as bytes. Limits are checked when it is decoded."""
     if isinstance(command, Transact):
-        return dumps([int(Tag.TRANSACT), *_parts(command)])
+        return dumps_plain([int(Tag.TRANSACT), *_parts(command)])
     fields: tuple[Any, ...] = command
     if isinstance(command, Handover) and command.level == FIRST_LEVEL:
         fields = fields[:-1]
-    return dumps([_TAGS[type(command)], *map(_packed, fields)])
+    return dumps_plain([_TAGS[type(command)], *map(_packed, fields)])
 
 
 def _packed(field: Any) -> Any:

@@ -11,8 +11,9 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from queue import SimpleQueue
 from threading import RLock, Thread
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import trio
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     import asyncio
 
 T = TypeVar("T")
+_Outcome = SimpleQueue[tuple[Any, BaseException | None]]
+"""Where a thread gets a result or an error. Not a `Future`: Ctrl-C can leave its lock held, which stops the loop."""
 
 
 class Runner(Protocol):
@@ -181,19 +184,22 @@ class Background:
     async def blocking(self, work: Callable[[], Awaitable[T]], /) -> T:
         """The `Runner` of a client in a thread. It blocks the thread. Ctrl-C cancels the work."""
         self._check_process()
-        future: Future[T] = Future()
-        scope = self._start(work, future)
+        outcome: _Outcome = SimpleQueue()
+        scope = self._start(work, outcome)
         try:
-            return future.result()
-        finally:
-            if not future.done():
-                self._cancel(scope)
+            result, error = outcome.get()
+        except BaseException:  # tidy: it is raised again
+            self._cancel(scope)
+            raise
+        if error is not None:
+            raise error
+        return cast("T", result)
 
     def _check_process(self) -> None:
         if self._process != os.getpid():
             raise RuntimeError("this client was opened in the parent process, before a fork: connect again")
 
-    def _start(self, work: Callable[[], Awaitable[T]], future: Future[T] | asyncio.Future[T]) -> trio.CancelScope:
+    def _start(self, work: Callable[[], Awaitable[T]], future: _Outcome | asyncio.Future[T]) -> trio.CancelScope:
         """Run `work` in the loop, within the returned scope. `future` gets its outcome."""
         scope = trio.CancelScope()
         with _exiting():
@@ -205,7 +211,7 @@ class Background:
             self._token.run_sync_soon(scope.cancel)
 
     def _begin(
-        self, work: Callable[[], Awaitable[T]], future: Future[T] | asyncio.Future[T], scope: trio.CancelScope
+        self, work: Callable[[], Awaitable[T]], future: _Outcome | asyncio.Future[T], scope: trio.CancelScope
     ) -> None:
         if self._closing:
             closed = RuntimeError("this client is closed")
@@ -216,7 +222,7 @@ class Background:
 
 
 async def _serve(
-    work: Callable[[], Awaitable[T]], future: Future[T] | asyncio.Future[T], scope: trio.CancelScope
+    work: Callable[[], Awaitable[T]], future: _Outcome | asyncio.Future[T], scope: trio.CancelScope
 ) -> None:
     with scope:
         try:
@@ -231,16 +237,16 @@ async def _serve(
             _hand_over(future, result, None)
 
 
-def _hand_over(future: Future[T] | asyncio.Future[T], result: Any, error: BaseException | None) -> None:
+def _hand_over(future: _Outcome | asyncio.Future[T], result: Any, error: BaseException | None) -> None:
     """Give the outcome of a call to the caller's thread."""
-    if isinstance(future, Future):
-        _settle(future, result, error)
+    if isinstance(future, SimpleQueue):
+        future.put((result, error))
     else:
         with suppress(RuntimeError):  # the caller's loop is closed
             future.get_loop().call_soon_threadsafe(_settle, future, result, error)
 
 
-def _settle(future: Future[T] | asyncio.Future[T], result: Any, error: BaseException | None) -> None:
+def _settle(future: asyncio.Future[T], result: Any, error: BaseException | None) -> None:
     if future.cancelled():
         return
     if error is None:

@@ -19,6 +19,7 @@ from shardkv.raftlog.codec import (
     decode_message,
     dumps,
     dumps_numbers,
+    dumps_plain,
     encode_message,
     loads,
     pack_entry,
@@ -311,3 +312,8 @@ def test_an_error_shows_little_of_a_large_value() -> None:
     assert shown([1, 2]) == "list of 2"
     assert shown("short") == "'short'"
     assert shown(7) == "7"
+
+
+@given(st.recursive(st.none() | st.booleans() | st.integers() | st.binary(max_size=300) | st.text(), st.lists))
+def test_plain_values_are_encoded_like_all_others(value: object) -> None:
+    assert dumps_plain(value) == dumps(value)

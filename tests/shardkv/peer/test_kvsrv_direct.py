@@ -274,7 +274,8 @@ def interrupted(call: Callable[[], object], at: int, handler: Callable[[], objec
     return bool(ran)
 
 
-def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncClient) -> None:
+@pytest.mark.parametrize("ttl", [None, pytest.param(3600, marks=pytest.mark.slow)])
+def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncClient, ttl: int | None) -> None:
     def ctrl_c() -> None:
         raise KeyboardInterrupt
 
@@ -287,7 +288,7 @@ def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncC
             told = pool.submit(next, changes)
             until(lambda: server._server.watchers.waiting)
             try:
-                interrupted(lambda at=at: kv.put(f"k{at}", b"v"), at, ctrl_c)
+                interrupted(lambda at=at: kv.put(f"k{at}", b"v", ttl=ttl), at, ctrl_c)
                 break
             except KeyboardInterrupt:
                 stored = kv.get(f"k{at}", None) is not None
