@@ -10,6 +10,7 @@ import json
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
@@ -33,11 +34,11 @@ class Turn(NamedTuple):
     """A function of `compare_turns`."""
     where: object
     callers: int = 1
-    python: object = sys.executable
+    python: Path | str = sys.executable
 
-    def rates(self, place, seconds):
+    def rates(self, place: Path, seconds: float) -> list[float]:
         """Puts and gets per second."""
-        return json.loads(run(place, self.python, "-P", TURNS, self.kind, self.where, self.callers, seconds))
+        return list(json.loads(run(place, self.python, "-P", TURNS, self.kind, self.where, self.callers, seconds)))
 
 
 class Pair(NamedTuple):
@@ -47,7 +48,7 @@ class Pair(NamedTuple):
     other: Turn
 
 
-def run(place, *words):
+def run(place: Path, *words: object) -> str:
     """In `place`, because an earlier release must not import this checkout."""
     done = subprocess.run([str(word) for word in words], cwd=place, capture_output=True, text=True)
     if done.returncode:
@@ -56,7 +57,7 @@ def run(place, *words):
 
 
 @contextmanager
-def cluster(place, name, python=sys.executable):
+def cluster(place: Path, name: str, python: Path | str = sys.executable) -> Iterator[Path]:
     """One group of three peers, with default settings. Gives its directory."""
     command = Path(python).with_name("shardkv")
     try:
@@ -67,7 +68,7 @@ def cluster(place, name, python=sys.executable):
             run(place, command, "down", "--dir", name)
 
 
-def beside_etcd(place, running):
+def beside_etcd(place: Path, running: ExitStack) -> Iterator[Pair]:
     if find_spec("aetcd") is None:
         raise BenchError("aetcd is not installed: `make compare` installs it")
     port = trio.run(running.enter_context(etcd_members(place / "etcd")).leader).port
@@ -80,21 +81,21 @@ def beside_etcd(place, running):
     yield Pair("one thread", Turn("in_thread", ours), "etcd", Turn("etcd", port))
 
 
-def beside_earlier(place, running):
+def beside_earlier(place: Path, running: ExitStack) -> Iterator[Pair]:
     if not has_commit(EARLIER):
         raise BenchError(f"this checkout does not have the commit {EARLIER}")
     python = install_release(place / "earlier", EARLIER)
-    old, new = (running.enter_context(cluster(place, *how)) for how in (("old", python), ("new",)))
+    old, new = running.enter_context(cluster(place, "old", python)), running.enter_context(cluster(place, "new"))
     yield Pair("10,000 keys in one call", Turn("many", new), f"`{EARLIER}`", Turn("many", old, python=python))
 
 
-def beside_libraries(place, running):
+def beside_libraries(place: Path, running: ExitStack) -> Iterator[Pair]:
     ours = Turn("folder", place / "notes")
     yield Pair("a folder", ours, "bare LMDB", Turn("bare_lmdb", place / "lmdb"))
     yield Pair("a folder", ours, "SQLite", Turn("sqlite", place / "sqlite"))
 
 
-def rows(pair, rounds):
+def rows(pair: Pair, rounds: list[dict[Turn, list[float]]]) -> Iterator[str]:
     """The lines of the table. Each round has the rates of each turn."""
     for column, call in enumerate(("put", "get")):
         ours, other = ([found[turn][column] for found in rounds] for turn in (pair.ours, pair.other))
@@ -105,7 +106,7 @@ def rows(pair, rounds):
         )
 
 
-def compare(place, parts, rounds, seconds):
+def compare(place: Path, parts: list[str], rounds: int, seconds: float) -> None:
     """Print the machine and the table. Only the servers of one part run at a time."""
     facts = report.facts(place)
     print(", ".join(f"{name} {fact}" for name, fact in facts.items()))
@@ -122,7 +123,7 @@ def compare(place, parts, rounds, seconds):
             print(*(row for pair in pairs for row in rows(pair, found)), sep="\n", flush=True)
 
 
-def main(words=None):
+def main(words: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser("python -m tests.measure.compare", description=__doc__)
     parser.add_argument("--only", choices=PARTS, action="append", help="measure only this part")
     parser.add_argument("--rounds", type=int, default=3)
@@ -133,7 +134,7 @@ def main(words=None):
         parser.error("--rounds must be above 0, --seconds above 0 and at most 3600, and --dir must exist")
     try:
         with tempfile.TemporaryDirectory(prefix="compare-", dir=args.dir) as place:
-            compare(Path(place).absolute(), args.only or PARTS, args.rounds, args.seconds)
+            compare(Path(place).absolute(), args.only or list(PARTS), args.rounds, args.seconds)
     except BenchError as error:
         sys.exit(f"compare: {error}")
 

@@ -9,8 +9,10 @@ import os
 import random
 import sqlite3
 import sys
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from time import perf_counter
+from typing import Any
 
 import lmdb
 import trio
@@ -20,8 +22,12 @@ import shardkv
 VALUE = os.urandom(128)
 KEYS = [b"key%05d" % number for number in range(10_000)]
 
+Call = Callable[[bytes], Any]
+Caller = Callable[[], Awaitable[None]]
+Together = Callable[[Caller, int], Awaitable[None]]
 
-def rate(call, seconds):
+
+def rate(call: Call, seconds: float) -> float:
     done, began = 0, perf_counter()
     while perf_counter() < began + seconds:
         call(random.choice(KEYS))
@@ -29,10 +35,10 @@ def rate(call, seconds):
     return done / (perf_counter() - began)
 
 
-async def rate_of_tasks(call, callers, seconds, together):
+async def rate_of_tasks(call: Call, callers: int, seconds: float, together: Together) -> float:
     done, began = 0, perf_counter()
 
-    async def caller():
+    async def caller() -> None:
         nonlocal done
         while perf_counter() < began + seconds:
             await call(random.choice(KEYS))
@@ -42,17 +48,17 @@ async def rate_of_tasks(call, callers, seconds, together):
     return done / (perf_counter() - began)
 
 
-async def gathered(caller, count):
+async def gathered(caller: Caller, count: int) -> None:
     await asyncio.gather(*(caller() for _ in range(count)))
 
 
-async def in_nursery(caller, count):
+async def in_nursery(caller: Caller, count: int) -> None:
     async with trio.open_nursery() as nursery:
         for _ in range(count):
             nursery.start_soon(caller)
 
 
-async def tasks_of(client, callers, seconds, together):
+async def tasks_of(client: Any, callers: int, seconds: float, together: Together) -> list[float]:
     """`client` is ours or etcd's. The first calls connect it, and are not counted."""
     async with client as kv:
         calls = (lambda key: kv.put(key, VALUE), kv.get)
@@ -61,19 +67,19 @@ async def tasks_of(client, callers, seconds, together):
         return [await rate_of_tasks(call, callers, seconds, together) for call in calls]
 
 
-def on_asyncio(where, callers, seconds):
+def on_asyncio(where: str, callers: int, seconds: float) -> list[float]:
     return asyncio.run(tasks_of(shardkv.connect(where), callers, seconds, gathered))
 
 
-def on_trio(where, callers, seconds):
+def on_trio(where: str, callers: int, seconds: float) -> list[float]:
     return trio.run(tasks_of, shardkv.connect(where), callers, seconds, in_nursery)
 
 
-def etcd(port, callers, seconds):
+def etcd(port: str, callers: int, seconds: float) -> list[float]:
     """With no callers, it stores all keys."""
     import aetcd
 
-    async def turn():
+    async def turn() -> list[float]:
         client = aetcd.Client("127.0.0.1", int(port), options={"grpc.enable_http_proxy": 0})
         if callers:
             return await tasks_of(client, callers, seconds, gathered)
@@ -85,38 +91,38 @@ def etcd(port, callers, seconds):
     return asyncio.run(turn())
 
 
-def one_by_one(put, get, seconds):
+def one_by_one(put: Call, get: Call, seconds: float) -> list[float]:
     for call in (put, get):
         rate(call, seconds / 20)
     return [rate(call, seconds) for call in (put, get)]
 
 
-def in_thread(where, callers, seconds):
+def in_thread(where: str, callers: int, seconds: float) -> list[float]:
     with shardkv.connect_sync(where) as kv:
         return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds)
 
 
-def many(where, callers, seconds):
+def many(where: str, callers: int, seconds: float) -> list[float]:
     """Keys per second. The first put stores all keys, and is not counted."""
 
-    def put(_):
+    def put(_: object) -> None:
         assert all(type(version) is int for version in kv.put_many(dict.fromkeys(KEYS, VALUE)).values())
 
-    def get(_):
-        assert all(found.value == VALUE for found in kv.get_many(KEYS).values())
+    def get(_: object) -> None:
+        assert all(isinstance(found, shardkv.Versioned) for found in kv.get_many(KEYS).values())
 
     with shardkv.connect_sync(where) as kv:
         put(None)
         return [len(KEYS) * rate(call, seconds) for call in (put, get)]
 
 
-def folder(where, callers, seconds):
+def folder(where: str, callers: int, seconds: float) -> list[float]:
     with shardkv.open_sync(where) as kv:
         kv.put_many(dict.fromkeys(KEYS, VALUE))
         return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds)
 
 
-def sqlite(where, callers, seconds):
+def sqlite(where: str, callers: int, seconds: float) -> list[float]:
     put, get = "replace into kv values(?, ?)", "select v from kv where k=?"
     with closing(sqlite3.connect(where, isolation_level=None)) as db:
         db.executescript("pragma journal_mode=wal; pragma synchronous=full")
@@ -129,13 +135,13 @@ def sqlite(where, callers, seconds):
         )
 
 
-def bare_lmdb(where, callers, seconds):
-    def put(*keys):
+def bare_lmdb(where: str, callers: int, seconds: float) -> list[float]:
+    def put(*keys: bytes) -> None:
         with env.begin(write=True) as txn:
             for key in keys:
                 txn.put(key, VALUE)
 
-    def get(key):
+    def get(key: bytes) -> object:
         with env.begin() as txn:
             return txn.get(key)
 

@@ -127,11 +127,11 @@ def make_environment(folder: Path) -> Path:
     return site
 
 
-def has_commit(commit):
+def has_commit(commit: str) -> bool:
     return not subprocess.run(["git", "-C", CHECKOUT, "cat-file", "-e", commit], capture_output=True).returncode
 
 
-def install_release(folder, release):
+def install_release(folder: Path, release: str) -> Path:
     """Install an earlier release from git into a new environment. Returns its Python."""
     if not has_commit(release):
         pytest.skip(f"this checkout does not have the commit {release}")
