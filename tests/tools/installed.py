@@ -105,7 +105,7 @@ def install_wheel(folder: Path) -> None:
     before = names_in(site)
     options = ("--disable-pip-version-check", "--no-input", "--quiet")
     wheel = build_wheel(folder / "build", options)
-    command = [*pip(), "--python", folder / "bin/python", *options, "install", "--no-deps", wheel]
+    command: list[str | Path] = [*pip(), "--python", folder / "bin/python", *options, "install", "--no-deps", wheel]
     subprocess.run(command, check=True)
     (folder / ADDED).write_text(json.dumps(sorted(names_in(site) - before)))
 
@@ -157,7 +157,7 @@ def build_wheel(folder: Path, options: tuple[str, ...]) -> Path:
     """The wheel of the checkout, built from a copy: a build writes into its source."""
     source, wheels = folder / "source", folder / "wheels"
     copy_without_links(source)
-    command = [*pip(), *options, "wheel", "--no-deps", "-w", wheels, source]
+    command: list[str | Path] = [*pip(), *options, "wheel", "--no-deps", "-w", wheels, source]
     built = subprocess.run(command, capture_output=True, text=True)
     if built.returncode and re.search(r"No matching distribution|NewConnectionError", built.stderr):
         pytest.skip("pip's index is not reachable: the build needs a setuptools that makes wheels")
