@@ -1,6 +1,6 @@
 """The last phase of some worlds: connections to a leader break, and at last it is lost (`shardkv.raftlog.failover`).
 
-A leader that answers new dials must stay, and so must one that only a minority cannot dial. A lost leader without a lease
+A leader that answers new dials must stay, and so must one that only a minority cannot dial. A killed leader without a lease
 must be replaced without a time-out. That nobody is elected during a lease is checked by `shardkv.tools.sim.watch`.
 
 The phase has a group of its own, in which only some peers read by leases. The other groups have only a bare majority left.
@@ -114,7 +114,8 @@ class LostLeader:
             raise FailoverBroken(f"{self._group.names[self._leader]} was replaced after a minority had lost it")
 
     async def _lose(self) -> None:
-        """Kill the leader, or let a firewall reject all its followers while it lives."""
+        """Kill the leader, or let a firewall reject all its followers while it lives. Then the election may come late:
+        each heartbeat ends the loss, until the leader steps down for want of answers."""
         await self._rest()
         group, term = self._group, self._term()
         name, peer = group.names[self._leader], group.peers[self._leader]
@@ -126,7 +127,7 @@ class LostLeader:
             within_s = self._noticed_s + self._config.heartbeat_s
             with trio.move_on_after(within_s):
                 await self._world._until(lambda: self._term() > term, 0.005)
-            if self._term() == term and not peer.node.lease_reads:
-                raise FailoverBroken(f"{name} uses no lease and is lost, but no election began in {within_s:.2f} s")
+            if self._term() == term and not rejected and not peer.node.lease_reads:
+                raise FailoverBroken(f"{name} uses no lease and was killed, but no election began in {within_s:.2f} s")
             while await group.wait_leader(float("inf")) == self._leader:
                 await trio.sleep(self._config.heartbeat_s)

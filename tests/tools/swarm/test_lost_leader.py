@@ -35,6 +35,10 @@ def test_only_a_lost_leader_is_replaced(seeds: int, tcp: bool) -> None:
     assert sum(play(seed, tcp=tcp).get("pre-vote without the wait", 0) for seed in range(seeds))
 
 
+def test_a_leader_that_nobody_can_dial_may_hold_its_followers_with_heartbeats_for_a_while() -> None:
+    assert play(317)["leader lost"]
+
+
 def test_it_notices_peers_that_wait_for_the_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Node, "_unreachable", lambda node, peer: None)
     with pytest.RaisesGroup(pytest.RaisesExc(FailoverBroken, match="no election began"), flatten_subgroups=True):
