@@ -96,24 +96,28 @@ def dumps(value: Any) -> bytes:
 def dumps_plain(value: Any) -> bytes:
     """The same as `dumps`, for a program's own thread. For each list, cbor2 calls Python code and ignores its exceptions,
     so a Ctrl-C that comes then would be lost."""
+    if type(value) is not list:
+        return dumps(value)
     parts: list[bytes] = []
-    _add_plain(parts, value)
+    _add_list(value, parts)
     return b"".join(parts)
 
 
-def _add_plain(parts: list[bytes], value: Any) -> None:
-    kind = type(value)
-    if kind is bytes:
-        parts.append(head(2, len(value)))
-        parts.append(value)
-    elif kind is int and 0 <= value < 1 << 64:
-        parts.append(head(0, value))
-    elif kind is list:
-        parts.append(head(4, len(value)))
-        for item in value:
-            _add_plain(parts, item)
-    else:
-        parts.append(b"\xf6" if value is None else dumps(value))
+def _add_list(items: list[Any], parts: list[bytes]) -> None:
+    size = len(items)
+    parts.append(_ARRAY_HEADS[size] if size < 256 else head(4, size))
+    for item in items:
+        kind = type(item)
+        if kind is bytes:
+            size = len(item)
+            parts.append(_BYTES_HEADS[size] if size < 256 else head(2, size))
+            parts.append(item)
+        elif kind is int and 0 <= item < 1 << 64:
+            parts.append(_NUMBERS[item] if item < 256 else head(0, item))
+        elif kind is list:
+            _add_list(item, parts)
+        else:
+            parts.append(b"\xf6" if item is None else dumps(item))
 
 
 def dumps_numbers(numbers: Sequence[int]) -> bytes:
@@ -139,6 +143,11 @@ def head(major: int, argument: int) -> bytes:
     if argument < 1 << 32:
         return ((major << 5 | 26) << 32 | argument).to_bytes(5, "big")
     return ((major << 5 | 27) << 64 | argument).to_bytes(9, "big")
+
+
+_NUMBERS = [head(0, number) for number in range(256)]
+_BYTES_HEADS = [head(2, size) for size in range(256)]
+_ARRAY_HEADS = [head(4, size) for size in range(256)]
 
 
 def read_head(data: bytes, at: int) -> tuple[int, int, int]:

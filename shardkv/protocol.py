@@ -516,6 +516,8 @@ def encode_command(command: Command) -> bytes:
     """The command as bytes. Limits are checked when it is decoded."""
     if isinstance(command, Transact):
         return dumps_plain([int(Tag.TRANSACT), *_parts(command)])
+    if isinstance(command, (Put, Delete)):
+        return dumps_plain([_TAGS[type(command)], *command])
     fields: tuple[Any, ...] = command
     if isinstance(command, Handover) and command.level == FIRST_LEVEL:
         fields = fields[:-1]

@@ -9,7 +9,7 @@ each other that they have no version in common.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -22,6 +22,7 @@ from shardkv.raftlog.codec import (
     array,
     decode_message,
     dumps,
+    dumps_plain,
     encode_message,
     find_end,
     head,
@@ -329,7 +330,7 @@ def decode_messages(body: bytes) -> list[Message]:
 
 def encode_request(call: int, method: int, args: list[Any]) -> bytes:
     """One request. Raises `CodecError` for what CBOR can't hold or a frame can't."""
-    return _checked([call, method, args])
+    return _checked([call, method, args], dumps_plain)
 
 
 def encode_reply(call: int, body: Any) -> bytes:
@@ -345,10 +346,10 @@ def encode_reply(call: int, body: Any) -> bytes:
     return _checked([call, body])
 
 
-def _checked(row: list[Any]) -> bytes:
+def _checked(row: list[Any], encode: Callable[[list[Any]], bytes] = dumps) -> bytes:
     try:
-        encoded = dumps(row)
-    except (cbor2.CBOREncodeError, TypeError, ValueError) as error:
+        encoded = encode(row)
+    except (cbor2.CBOREncodeError, TypeError, ValueError, RecursionError) as error:
         raise CodecError(f"not CBOR: {error}") from error
     return _fitting(encoded)
 

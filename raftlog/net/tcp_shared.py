@@ -16,7 +16,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from threading import Lock
+from threading import RLock
 from typing import Any
 
 import trio
@@ -96,7 +96,9 @@ class Wire:
         self.bell: tuple[socket.socket, socket.socket] | None = None
         """See `add_bell` and `ring`."""
         self._tls = stream if isinstance(stream, TlsStream) else None
-        self._lock = Lock()
+        self._lock = RLock()
+        self._is_in_use = False
+        """Work under the lock has begun and not ended. If the next one finds that, the last was interrupted."""
         self._visited = False
         self._wanted = trio.Event()
 
@@ -156,13 +158,16 @@ class Wire:
     def _locked(self, work: Callable[..., Any], *args: Any) -> Any:
         """The result of `work`, or None if the connection has ended. Any error ends it."""
         if self.why:
+            self._fail(self.why)  # the last one may have been interrupted
             return None
-        if not (self._lock.acquire(False) or self._take_lock()):
-            self._fail("a thread is stuck in the connection")
-            return None
-        try:
-            if not self.why:
-                return work(*args)
+        try:  # before the lock is taken: Ctrl-C comes just after a call
+            if not (self._lock.acquire(False) or self._take_lock()) or self._is_in_use:
+                self._fail("a thread is stuck in the connection")
+            elif not self.why:
+                self._is_in_use = True
+                result = work(*args)
+                self._is_in_use = False
+                return result
         except (OSError, trio.BrokenResourceError) as error:
             self._fail(f"the connection was lost: {error}")
             if isinstance(error, OSError) and error.errno is None:  # not of the socket, but of a signal handler
@@ -172,10 +177,14 @@ class Wire:
         except MemoryError:
             self._fail("the connection has failed: out of memory")
         except BaseException as error:  # tidy: it is raised again. A signal handler may raise anything.
-            self._fail(f"the connection has failed: {error!r}")
+            if self._is_in_use:
+                self._fail(f"the connection has failed: {error!r}")
             raise
         finally:
-            self._lock.release()
+            try:  # noqa: SIM105  # Ctrl-C could come in `suppress`
+                self._lock.release()
+            except RuntimeError:  # this thread does not have it
+                pass
         return None
 
     def _fail(self, why: str) -> None:

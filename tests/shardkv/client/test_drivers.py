@@ -4,6 +4,7 @@ import asyncio
 import heapq
 import os
 import signal
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -20,7 +21,10 @@ from shardkv import txn
 from shardkv.client import group_caller
 from shardkv.client.api import find_token
 from shardkv.client.session import WINDOW, ShardSession
+from shardkv.protocol import Put, Transact, encode_command
+from shardkv.raftlog.codec import dumps, dumps_plain
 from shardkv.raftlog.net import tcp_shared
+from shardkv.raftlog.net.frames import encode_request
 from tests.raftlog.net.worlds import certificate
 from tests.shardkv.client.callers import Faulty, in_threads, on_asyncio, on_trio
 from tests.shardkv.served import LIMIT_S
@@ -335,6 +339,48 @@ def test_a_scan_that_ctrl_c_has_interrupted_in_its_merge_goes_on_whole(name, mon
             assert found == keys[:25]
     finally:
         cluster.end()
+
+
+def test_a_request_is_encoded_as_cbor2_does_it_but_without_python_calls_that_lose_ctrl_c():
+    sizes = (0, 23, 24, 255, 256, 65535, 65536)
+    items = [
+        *sizes,
+        *map(bytes, sizes),
+        [[None] * size for size in sizes[:5]],
+        -1,
+        (1 << 64) - 1,
+        1 << 64,
+        True,
+        "text",
+    ]
+    calls = []
+    sys.setprofile(lambda frame, event, arg: calls.append(frame.f_code.co_name))
+    try:
+        request = encode_request(1, 2, items[:-5])
+        (
+            encode_command(Transact((txn.check("k"),), (txn.put("k", b"v"), txn.add("k", -1)))),
+            encode_command(Put(b"k", b"")),
+        )
+    finally:
+        sys.setprofile(None)
+    assert request == dumps([1, 2, items[:-5]]) and dumps_plain(items) == dumps(items)
+    assert "__instancecheck__" not in calls
+
+
+def test_ctrl_c_just_after_the_lock_of_a_connection_is_taken_leaves_it_free(cluster):
+    def interrupt(frame, event, function):
+        if event == "c_return" and frame.f_code.co_name == "_locked" and function.__name__ == "acquire":
+            raise KeyboardInterrupt
+
+    with shardkv.connect_sync(cluster.address) as kv:
+        kv.put("k", b"first")
+        sys.setprofile(interrupt)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                kv.put("k", b"lost")
+        finally:
+            sys.setprofile(None)
+        assert kv.put("k", bytes(1 << 16)) == 2 and len(cluster.connections) == 1
 
 
 def test_ctrl_c_while_a_thread_waits_keeps_the_connection(cluster, patient):
