@@ -20,6 +20,8 @@ class AsyncioDriver:
     """For the tasks of the loop that makes it. Those of other loops get no calls here, nor do those of a loop that cannot
     watch a socket for others, such as the proactor of Windows."""
 
+    may_stall = True
+
     def __init__(self, rpc: SharedRpcClient) -> None:
         self._rpc = rpc
         self.now = rpc.now

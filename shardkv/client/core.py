@@ -27,7 +27,7 @@ from shardkv.client.router import (
     Router,
 )
 from shardkv.client.scan import page_args, page_in
-from shardkv.client.session import ClientSession, Write, encoded, get_result, result_of
+from shardkv.client.session import ClientSession, ShardSession, Write, encoded, get_result, result_of
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import (
     Check,
@@ -78,7 +78,7 @@ class ClientCore:
     def _deadline(self, given: Any) -> float | None:
         return self.deadline_s if given is _DEFAULT else given
 
-    def _kept_values(self) -> list[bytes]:
+    def _kept_values(self) -> list[tuple[ShardSession, bytes]]:
         return [] if self._session is None else self._session.kept_values()
 
     # --- where the caller is -----------------------------------------------------------------------------------------
@@ -155,24 +155,27 @@ class ClientCore:
         limit: float | None,
         write: Write | None = None,
         begun: Begun | None = None,
+        session: ShardSession | None = None,
     ) -> T:
         """Do one write, and `decode` its OK reply. The deadline covers everything: to find the group, to wait for a free
-        place in the session, and all attempts. If the first attempt has `begun`, the caller has made the `write`."""
+        place in the session, and all attempts. If the first attempt has `begun`, the caller has made the `write`.
+        Otherwise it may choose the `session`."""
         finder = GroupFinder(self._router, command.key)
         answered = False
         try:
             with _until(limit, begun):
                 shard = await finder.start()
-                session = None if self._session is None else self._session.of(shard)
                 if write is None:
-                    if session is not None:
+                    if self._session is not None:
+                        session = session or self._session.for_loop(shard)
                         await session.enter(finder, urgent=self._is_urgent)
                     write = Write(command, data, session, self._resend)
                     write.begin()
+                write.may_stall = False
                 while True:
                     group = await finder.group() if begun is None else begun.group
                     if group.is_crowded and not self._is_urgent and begun is None:
-                        await group.wait_turn(in_session=session is not None)
+                        await group.wait_turn(in_session=write.session is not None)
                     reply, begun = await write.attempt(group, begun), None
                     if reply is None:
                         await finder.silent(group)
@@ -195,8 +198,14 @@ class ClientCore:
     async def _release_values(self) -> None:
         """Before the client closes: let the shards drop the values in its last replies. Any write acknowledges the replies
         before it, also one that does nothing. If a group does not answer soon, they stay until the session is evicted."""
+
+        def release(kept: tuple[ShardSession, bytes]) -> Awaitable[TxnOutcome]:
+            session, key = kept
+            nothing = Transact((Check(key),), ())
+            return self._send(nothing, encoded(nothing), partial(outcome_of, nothing), None, session=session)
+
         with trio.move_on_after(RELEASE_S):
-            await call_each(self._kept_values(), lambda key: self._transact(Transact((Check(key),), ()), None))
+            await call_each(self._kept_values(), release)
 
     async def _shards(self, deadline_s: Any = _DEFAULT) -> int:
         """How many shards there are. Raises `Unavailable` if the controllers do not reply before the deadline."""

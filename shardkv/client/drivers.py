@@ -50,6 +50,8 @@ class Driver(Protocol):
 
     now: Callable[[], float]
     """The clock of the client's loop."""
+    may_stall: bool
+    """Whether the program can keep a call from going on while the client's loop runs."""
 
     def call(self, address: str, gid: int) -> Call | None:
         """A call that is not made yet. None if there is no open connection with room, or if this caller cannot use it."""
@@ -77,6 +79,8 @@ def open_wire(rpc: SharedRpcClient, address: str, gid: int, queued: int = 0) -> 
 
 class TrioDriver:
     """For callers in the client's own loop."""
+
+    may_stall = False
 
     def __init__(self, rpc: TcpRpcClient) -> None:
         self._rpc = rpc
@@ -138,6 +142,8 @@ class _TrioCall:
 class ThreadDriver:
     """For any number of threads. They share the connections. One of them waits at the socket and reads for all. When it has
     its own reply, the next one takes its place."""
+
+    may_stall = False
 
     def __init__(self, rpc: SharedRpcClient) -> None:
         self._rpc = rpc

@@ -201,6 +201,7 @@ class WriteRequest(Request[T]):
             return False
         session = None if first.client._session is None else first.client._session.of(shard)
         self._write = Write(self._command, self._data, session, first.client._resend)
+        self._write.may_stall = first.driver.may_stall
         return session is None or session.is_free(first.driver.now())
 
     def prepare(self) -> bool:

@@ -64,7 +64,7 @@ class SessionHeader(NamedTuple):
     as_of: int
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class ShardSession:
     """The session of one client on one shard. `open` has the writes in progress, each with its number.
 
@@ -171,6 +171,7 @@ class ClientSession:
         self.client = rng.getrandbits(63) | 1
         self._process = os.getpid()
         self._shards: dict[int, ShardSession] = {}
+        self._spare: ClientSession | None = None
 
     def of(self, shard: int) -> ShardSession:
         """The session on `shard`. Any thread may ask."""
@@ -181,10 +182,21 @@ class ClientSession:
             session = self._shards.setdefault(shard, ShardSession(self.client))
         return session
 
-    def kept_values(self) -> list[bytes]:
-        """A key of each shard that still keeps a reply with a value for this process. Any thread may ask."""
+    def for_loop(self, shard: int) -> ShardSession:
+        """The session for a write that begins in the client's loop. It must not wait for one that `may_stall`: a lock is
+        renewed also while the program's asyncio loop is blocked. So then it goes into a second session."""
+        session = self.of(shard)
+        if session.is_full and any(isinstance(write, Write) and write.may_stall for write in list(session.open)):
+            self._spare = self._spare or ClientSession(SystemRandom())
+            return self._spare.of(shard)
+        return session
+
+    def kept_values(self) -> list[tuple[ShardSession, bytes]]:
+        """The sessions for which a shard still keeps a reply with a value, each with a key of that shard. Any thread may
+        ask."""
         sessions = list(self._shards.values()) if self._process == os.getpid() else []
-        return [values[1] for session in sessions if (values := session.values) is not None]
+        kept = [(session, values[1]) for session in sessions if (values := session.values) is not None]
+        return kept if self._spare is None else kept + self._spare.kept_values()
 
 
 # --- one write -------------------------------------------------------------------------------------------------------
@@ -262,6 +274,8 @@ class Write:
         self.session = session
         self.header = NO_SESSION
         self.attempt_s = ATTEMPT_S
+        self.may_stall = False
+        """It is with its caller, in an event loop that the program may block."""
         self.uncertain = False
         """An attempt may have taken effect, or may still do so."""
         self.repeatable = session is not None or (

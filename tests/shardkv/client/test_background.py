@@ -193,6 +193,10 @@ def test_a_write_that_waits_keeps_few_objects(cluster: Cluster) -> None:
         writes = await start(kv, WINDOW)
         for _ in writes:
             await asyncio.to_thread(cluster.held.get, timeout=LIMIT_S)
+        while any(
+            write.may_stall for write in list(kv._session.of(0).open)
+        ):  # until the background has taken them over
+            await asyncio.sleep(0.01)
         before = objects()
         writes += await start(kv, count)
         kept = objects() - before

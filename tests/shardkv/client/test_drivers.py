@@ -184,7 +184,10 @@ def test_callers_and_the_loop_share_a_session_and_a_connection(cluster, connect,
         calls = [kv.start("put", "k", bytes(20_000 if number % 10 == 9 else 1)) for number in range(4 * WINDOW)]
         assert sorted(call.result(LIMIT_S) for call in calls) == list(range(2, 4 * WINDOW + 2))
     headers = [args[:3] for _, args in cluster.asked if len(args) == 5]
-    assert len({client for client, _, _ in headers}) == len(cluster.connections) == 1
+    assert (
+        len({client for client, _, _ in headers}) <= (2 if connect is on_asyncio else 1)
+        and len(cluster.connections) == 1
+    )
     assert max(seq - acked for _, seq, acked in headers) < 2 * WINDOW
 
 
@@ -268,6 +271,23 @@ def test_the_background_reads_its_replies_while_the_loop_is_blocked(cluster, pat
         with ThreadPoolExecutor(1) as pool:
             assert pool.submit(asyncio.run, kv.put("k", b"from another loop")).result(LIMIT_S) == 2
         assert await read == (b"first", 1)
+
+    with_asyncio(cluster, body)
+
+
+def test_the_background_writes_while_a_blocked_loop_has_all_places_of_the_session(cluster, patient):
+    """A lock must be renewed then, too."""
+
+    async def body(kv):
+        writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW)]
+        await asyncio.sleep(0)
+        assert kv._session.of(0).is_full
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(asyncio.run, kv.get_and_put("k", b"w")).result(LIMIT_S).value in (b"first", b"v")
+        await asyncio.gather(*writes)
+        assert len(kv._kept_values()) == 1
+        await kv._run(kv._release_values)
+        assert not kv._kept_values() and (await kv.get("k")).version == WINDOW + 2
 
     with_asyncio(cluster, body)
 
