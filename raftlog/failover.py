@@ -8,8 +8,8 @@ them too. So the transport dials again, and reports only if that fails. Then:
 2. When a majority has lost the leader, each of them takes a turn at the pre-vote. The peer with the most complete log
    is first, and begins at once. A peer that grants a pre-vote puts off its own turn, or withdraws from it.
 
-From there on it is an ordinary election. The election timer runs all the while. It finds a leader that is silent, or
-that was started again so fast that it answers the dial.
+From there on it is an ordinary election, whose pre-vote restarts the election timer. Until then that timer runs on. It
+finds a leader that is silent, or that was started again so fast that it answers the dial.
 
 **The rule of this module**: it only shortens the wait, and only for a leader that has said in its term that it uses no
 lease (`Heartbeat.no_lease`). Nothing but a lease depends on that wait. The follower's own settings do not matter.
