@@ -139,6 +139,10 @@ class _Machine(KvMachine):
             return error(Code.REFUSED, str(damage)[:MAX_REASON_CHARS])
 
 
+class _Closed(Refused, RuntimeError):
+    """For a get outside Trio. The manual says `RuntimeError`, but programs of version 0.4.0 get `Refused`."""
+
+
 class _Call:
     """A request (`shardkv.raftlog.net.base.Request`) whose sender is in this process."""
 
@@ -177,6 +181,9 @@ class FolderServer:
         """Those without a reply."""
         self._over = ""
         """Why there are no more replies."""
+        self._is_closed = False
+        self._on_trio = trio.lowlevel.in_trio_run()
+        """Whether the callers are."""
         self._tasks = trio.CancelScope()
 
     async def __aenter__(self) -> Self:
@@ -205,6 +212,7 @@ class FolderServer:
             await self._close()
 
     async def _close(self) -> None:
+        self._is_closed = True
         self._end("this client is closed")
         self._nursery.cancel_scope.cancel()
         try:
@@ -290,6 +298,8 @@ class FolderServer:
 
     def look(self, key: bytes) -> Versioned | Literal[False] | None:
         """See `DirectKvServer.look`. A request would take ten times as long."""
+        if self._is_closed and not self._on_trio:
+            raise _Closed("this client is closed")
         return self._store.look(key)
 
     def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
