@@ -64,6 +64,7 @@ SHRINK = durable_step("shrink", "the file is replaced by a copy without free pag
 _SHORT_BYTES = 2048  # a record with so much payload fits into one page
 _DAMAGE = (lmdb.CorruptedError, lmdb.InvalidError, lmdb.PageNotFoundError, lmdb.PanicError)
 _open: dict[Path, LmdbEngine] = {}  # for writing. A forked process also finds what its parent had open
+_INHERITED_CLOSE_S = 5.0
 _ENDED: dict[str, Any] = {}  # stands for the tables of a transaction that has ended
 
 
@@ -297,7 +298,7 @@ class LmdbEngine:
             owner = take_ownership(path)
             undo.callback(end_ownership, owner)
             if before is not None:
-                before._env.close()  # the parent's, which has given up the lock. LMDB opens nothing twice in a process
+                _close_inherited(before._env, path)  # the parent has given up the lock
             _finish_shrinking(path)
             short = check_pages(path)
             env = _open_env(path, len(tables), map_size_bytes, create=False)
@@ -599,6 +600,19 @@ def _make(
         sync_directory(path)
     except (lmdb.Error, OSError) as error:
         raise CommitFailed(f"{path} could not be filled: {_words(error)}") from error
+
+
+def _close_inherited(env: Any, path: Path) -> None:
+    """Close what the parent had open at the fork: LMDB opens nothing twice in a process. It first waits for the calls of
+    the parent's other threads, and those never end here. Then this raises `CannotOpen`."""
+    closing = threading.Thread(target=env.close, name="shardkv close", daemon=True)
+    closing.start()
+    closing.join(_INHERITED_CLOSE_S)
+    if closing.is_alive():
+        raise CannotOpen(
+            f"{path} was in use by another thread when this process was forked: open it in a process that is not forked, "
+            "or fork before the first call"
+        )
 
 
 def _open_env(path: Path, tables: int, map_size_bytes: int, *, create: bool) -> Any:
