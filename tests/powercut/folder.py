@@ -2,6 +2,7 @@
 
 The program that is recorded: `python -m tests.powercut.folder DIRECTORY MARKS SEED [PLANTED]`. It makes the same
 commits as `store_load`, each one as a transaction. The marks are the same, too, so `StoreWitness` says what is owed.
+Most are made in the caller's thread. Every third is a request to the writer thread, as all writes of `shardkv.open` are.
 """
 
 from __future__ import annotations
@@ -54,7 +55,9 @@ def main(root: Path, marks: Path, seed: int) -> None:
     before: Rows = {}
     for start in range(0, len(commits), share):
         with shardkv.open_sync(root / WHERE) as kv:
+            direct = kv.opened()._direct
             for number, rows in commits[start : start + share]:
+                kv.opened()._direct = None if number % 3 == 2 else direct
                 puts = [txn.put(_key(name), value) for name, value in rows.items() if before.get(name) != value]
                 os.write(handle, b"begun %d\n" % number)
                 kv.txn(*puts, *(txn.delete(_key(name)) for name in sorted(before.keys() - rows.keys())))
