@@ -5,11 +5,22 @@ A wrong type raises `TypeError`, and a value over a limit raises `Refused`. The 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
 from shardkv.errors import Refused
-from shardkv.protocol import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES, checked_int, checked_key, checked_value
+from shardkv.protocol import (
+    MAX_KEY_BYTES,
+    MAX_TTL_MS,
+    MAX_VALUE_BYTES,
+    Check,
+    Step,
+    Transact,
+    checked_int,
+    checked_key,
+    checked_value,
+)
 from shardkv.raftlog.codec import CodecError
 
 MAX_VERSION = (1 << 64) - 1
@@ -57,6 +68,21 @@ def ttl_ms(ttl: Any) -> int | None:
     if type(seconds) not in (int, float) or not 0 < seconds <= MAX_TTL_MS / 1000:
         raise TypeError(f"a ttl must be a positive number of seconds, a positive timedelta or None, not {ttl!r:.60}")
     return max(1, round(float(seconds) * 1000))
+
+
+def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Iterable[Step]) -> Transact:
+    """The arguments of `txn` as a command."""
+    command = Transact(tuple(when), steps, tuple(otherwise))
+    for check in command.checks:
+        if not isinstance(check, Check):
+            raise TypeError(f"`when` must be a list of checks, such as [txn.check(key)], not {when!r:.60}")
+    for step in steps:
+        if not isinstance(step, Step):
+            raise TypeError(f"each argument must be one step, such as txn.put(key, value), not {step!r:.60}")
+    for step in command.otherwise:
+        if not isinstance(step, Step):
+            raise TypeError(f"`otherwise` must be a list of steps, such as [txn.get(key)], not {otherwise!r:.60}")
+    return command
 
 
 def amount_number(amount: Any) -> int:

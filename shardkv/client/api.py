@@ -33,7 +33,7 @@ from typing import (
 import trio
 
 from shardkv import txn
-from shardkv.arguments import NO_TTL, key_bytes, row_limit, ttl_ms, value_bytes, version_number
+from shardkv.arguments import NO_TTL, key_bytes, row_limit, transaction, ttl_ms, value_bytes, version_number
 from shardkv.client import many
 from shardkv.client.background import Background, loop, run_here
 from shardkv.client.controller_caller import ControllerCaller
@@ -187,7 +187,8 @@ class Client(ClientCore):
             step = SetStep(command.key, command.value, ttl_ms(ttl))
             return await self._guarded(step, version, lock, deadline_s)
         except NoKey:
-            raise NoKey(f"no such key: {key!r}, but the put asks for version {version}. {NO_TTL}") from None
+            hint = f". {NO_TTL}" if ttl is None else ""
+            raise NoKey(f"no such key: {key!r}, but the put asks for version {version}{hint}") from None
         except VersionMismatch as mismatch:
             if ttl is None and (version or 0) > mismatch.current:  # so no other writer was faster
                 mismatch.add_note(f"The put asks for version {version}. {NO_TTL}")
@@ -221,6 +222,8 @@ class Client(ClientCore):
         """Do one step if its key has the version and this client holds the lock. Otherwise raise what has failed."""
         checks = [] if version is None else [Check(step.key, version)]
         if lock is not None:
+            if not isinstance(lock, Lock | SyncLock):
+                raise TypeError(f"a lock must be what `kv.lock(name, ttl)` returns, not {lock!r:.60}")
             checks.append(lock.held)
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
         done = await self._run_transact(checked, deadline_s)
@@ -292,7 +295,7 @@ class Client(ClientCore):
         All keys must be in one shard, otherwise this raises `SeveralShards`. Raises `NotANumber` if a step adds to a value
         that is not a number, `Unavailable` if nothing was written, and `Maybe` if the outcome is unknown.
         """
-        command = Transact(tuple(when), steps, tuple(otherwise))
+        command = transaction(when, steps, otherwise)
         if not (command.checks or command.steps or command.otherwise):
             return txn.TxnResult(True, [])
         done = await self._run_transact(command, deadline_s)

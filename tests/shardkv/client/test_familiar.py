@@ -80,6 +80,8 @@ def test_a_ttl_in_the_place_of_the_version_is_named():
     async def body(cluster, kv):
         with pytest.raises(NoKey, match=r"asks for version 60.*ttl"):
             await kv.put("k", b"v", 60)
+        with pytest.raises(NoKey, match=r"asks for version 60$"):
+            await kv.put("k", b"v", 60, ttl=5)
         await kv.put("k", b"v")
         with pytest.raises(VersionMismatch, match=r"asks for version 60.*ttl"):
             await kv.put("k", b"v", 60)
@@ -91,6 +93,23 @@ def test_a_ttl_in_the_place_of_the_version_is_named():
                 await kv.put("k", b"v", wrong)
 
     play(body)
+
+
+def test_a_wrong_lock_step_or_check_is_named(tmp_path):
+    step, check = txn.put("k", b"v"), txn.check("k", version=0)
+    with shardkv.open_sync(tmp_path) as kv:
+        for call, cause in (
+            (lambda: kv.put("k", b"v", lock="job"), "kv.lock"),
+            (lambda: kv.delete("k", lock=True), "kv.lock"),
+            (lambda: kv.txn([step]), "one step"),
+            (lambda: kv.txn(check, step), "one step"),
+            (lambda: kv.txn(step, when=check), "list of checks"),
+            (lambda: kv.txn(step, when=[txn.get("k")]), "list of checks"),
+            (lambda: kv.txn(step, otherwise=step), "list of steps"),
+        ):
+            with pytest.raises(TypeError, match=cause):
+                call()
+        assert kv.get("k", None) is None
 
 
 @pytest.mark.parametrize("down", [False, True])
