@@ -151,6 +151,11 @@ class _Subject:
 
     def _row(self, entry: Entry, number: int, one: Decoded, outcome: Row | None) -> Row:
         index = entry.id.index
+        said = describe_operation(one, self.style, self.narrator)
+        if text := self.narrator.for_key(one.command, self.key):
+            said["text"] = text
+            if outcome and outcome["effect"] == "applied" and outcome["version_after"]:
+                outcome = outcome | {"text": f"done, version {outcome['version_after']}"}
         return {
             "index": index,
             "term": entry.id.term,
@@ -158,7 +163,7 @@ class _Subject:
             "time_ms": entry.time_ms,
             "committed": index <= self.here.committed,
             "applied": index <= self.here.stored.index,
-            **describe_operation(one, self.style, self.narrator),
+            **said,
             "by": token_name(one.operation.token, self.directory),
             "outcome": outcome,
         }

@@ -59,6 +59,8 @@ _EXPIRE_IF = {
 }
 ROW = b"\0"
 """The first byte of a row's name in a chunk of a shard."""
+LISTED_PUTS = 3
+"""The history of a key names the others in a transaction of at most so many puts."""
 
 
 class Narrator:
@@ -104,6 +106,15 @@ class Narrator:
         if isinstance(command, Expire):
             return "expire the keys whose time is over"
         return _move(command) or self._fields(command)
+
+    def for_key(self, command: Command | None, key: bytes) -> str | None:
+        """What a transaction of many puts, as `put_many` sends it, does to one key. None for any other command."""
+        if not isinstance(command, Transact) or command.checks or command.otherwise or len(command.keys) <= LISTED_PUTS:
+            return None
+        if not all(isinstance(step, SetStep) for step in command.steps):
+            return None
+        own = self._steps(step for step in command.steps if step.key == key)
+        return f"transact: {own}, and puts of {len(command.keys) - 1} other keys"
 
     def _fields(self, command: Any) -> str:
         fields = (

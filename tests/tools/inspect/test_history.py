@@ -51,6 +51,14 @@ def test_a_key_is_followed_from_group_to_group_whatever_the_clocks_say(tmp_path:
     assert end["limits"] == ["no controller at hand has a configuration, so other groups may have had the shard too"]
 
 
+def test_of_many_puts_in_one_transaction_only_that_of_the_key_is_worded(tmp_path: Path) -> None:
+    batch = p.Transact((), tuple(p.SetStep(b"k%d" % number, b"v%d" % number) for number in range(256)))
+    directory = Made(0, log(p.Install(0, 1, NEW(1)), p.Put(b"k7", b""), batch), 5).write(tmp_path)
+    line = "transact: put k7 = v7, and puts of 255 other keys  -> done, version 2 "
+    assert line in run("history", directory, "k7", "--shards", 1)[1]
+    assert len(told(directory, "k7", "--shards", 1)[0][-1]["steps"]) == 256
+
+
 def test_a_group_that_had_the_shard_and_is_gone_is_named(tmp_path: Path) -> None:
     Made(0, log(posted(FIRST, 0), in_force(FIRST, 0)), 4, gid=0).write(tmp_path)
     Made(0, log(), 2, gid=9).write(tmp_path)
