@@ -26,9 +26,9 @@ class InFlightBytes:
     """Limits how many bytes are on their way to one group. Calls wait in order. If nothing is on its way, a call goes
     ahead whatever its size.
 
-    While the group does not reply, the limit doubles with each call that fails. Otherwise the calls would wait for
-    each other's deadlines, one after another. The calls before it may have no deadline, so a call gives up if none
-    of them ends for the time of its own.
+    While the group does not reply, the limit doubles with each call that fails, until none is left. Otherwise the calls
+    would wait for each other's deadlines, one after another. The calls before it may have no deadline, so a call gives up
+    if none of them ends for the time of its own.
 
     Invariant: `_taken` is the sum of what the calls of `enter` have taken.
     """
@@ -41,7 +41,8 @@ class InFlightBytes:
         self._outside: dict[object, int] = {}
         """What the calls of `enter_outside` have taken."""
         self._left_at = -inf
-        self._expected = most // CALLS_AT_ONCE
+        self.expected = most // CALLS_AT_ONCE
+        """What a call of unknown size counts."""
 
     async def use(self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None) -> T:
         """Run `call` when there is space for it. The other arguments are those of `enter`."""
@@ -60,7 +61,7 @@ class InFlightBytes:
         taken, for `leave`. Raises `Unavailable` if no call ends for `deadline_s`."""
         if self._line or self._full(size):
             await self._wait(size, inf if deadline_s is None else deadline_s)
-        taken = self._expected if size is None else size
+        taken = self.expected if size is None else size
         self._taken += taken
         return taken
 
@@ -68,7 +69,7 @@ class InFlightBytes:
         """As `enter`, but in any thread. False if the call would have to wait."""
         if self._line or self._full(size):
             return False
-        self._outside[call] = self._expected if size is None else size
+        self._outside[call] = self.expected if size is None else size
         return True
 
     def leave_outside(self, call: object) -> bool:
@@ -98,19 +99,19 @@ class InFlightBytes:
 
     def _full(self, size: int | None) -> bool:
         taken = self._taken + sum(self._outside.values())
-        return taken > 0 and taken + (self._expected if size is None else size) > self._now_most
+        return taken > 0 and taken + (self.expected if size is None else size) > self._now_most
 
     def leave(self, taken: int, *, silent: bool = False) -> None:
         """A call has ended. `silent`: the group did not reply."""
         self._taken -= taken
-        self._now_most = 2 * self._now_most if silent else self._most
+        self._now_most = 2 * self._now_most if silent and (self._taken or self._line) else self._most
         if self._line:
             self._left_at = trio.current_time()
             self._wake()
 
     def learn_size(self, size: int) -> None:
         """A call whose size was unknown has returned this many bytes."""
-        self._expected = max(size, self._expected * 7 // 8)
+        self.expected = max(size, self.expected * 7 // 8)
 
 
 async def call_each(

@@ -25,7 +25,7 @@ import trio
 
 from shardkv.client.background import Runner, going_on
 from shardkv.client.first_attempt import REQUEST_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
-from shardkv.client.in_flight import InFlightBytes, call_each
+from shardkv.client.in_flight import BYTES_AT_ONCE, CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.session import encoded, get_result, read_result
 from shardkv.config import shard_of
@@ -40,15 +40,18 @@ PUT_KEYS, PUT_BYTES = 256, 128 << 10
 """The most keys, and bytes of keys and values, in a batch of puts. A peer does nothing else while it applies one."""
 GET_KEYS = 500
 """The most keys in a batch of gets."""
-KEY_BYTES = 1 << 10
-"""What each key counts in `InFlightBytes`, beside its value. So a group has at most a few thousand to work on, and a request
-does not spend its deadline behind the others."""
+KEYS_AT_ONCE, FULL_S = 4096, 10.0
+"""The most keys on their way to a group, for a deadline of at least so many seconds. A shorter one allows fewer, or a request
+would spend it behind the others."""
+FULL_BATCHES = 4
+"""Batches are so small that this many fit in at once."""
 PARTS = 16
 """Into how many parts a refused batch is divided."""
 SLICE_KEYS = 4096
 """After so many keys were sorted into batches, other calls may run."""
 CALLER_KEYS = 1024
 """A larger call is all done in the client's loop. To get there is nothing beside its work."""
+NOT_SENT = "not sent, because an earlier request of this call failed"
 
 
 class Sender(Protocol):
@@ -85,7 +88,7 @@ async def put_many(
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
     puts = _Puts(client, limit)
     found: dict[K, Any] = dict.fromkeys(steps)
-    while steps:
+    while True:  # also without keys: a closed client must raise
         puts.steps, later = {}, {}
         for key, step in steps.items():
             if step.key in puts.steps:
@@ -94,7 +97,14 @@ async def put_many(
                 puts.steps[step.key] = step
         versions = await puts.run(list(puts.steps))
         found.update({key: versions[step.key] for key, step in steps.items()})
-        steps = later
+        steps = {}
+        for key, step in later.items():
+            if isinstance(found[key], Unavailable | Maybe):  # the first put might take effect after this one
+                found[key] = Unavailable(f"{NOT_SENT}: {found[key]}")
+            else:
+                steps[key] = step
+        if not steps:
+            break
     if check:
         _raise_failure(found)
     return found
@@ -150,12 +160,18 @@ class _Batches(Generic[T]):
         self._shard_count = client._router.shard_count
         self._run = client._run
         self._shards, self._groups = _Silence(), _Silence()
+        at_once = KEYS_AT_ONCE
+        if limit is not None and limit < FULL_S:
+            at_once = int(max(CALLS_AT_ONCE, KEYS_AT_ONCE * limit / FULL_S))
+        self._batch_keys = at_once // FULL_BATCHES
+        self._key_bytes = BYTES_AT_ONCE // at_once
+        """The least that a key counts in `InFlightBytes`."""
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """The batches for the keys of one group."""
         raise NotImplementedError
 
-    def _size(self, batch: _Batch) -> int | None:
+    def _size(self, batch: _Batch) -> int:
         """For `InFlightBytes`."""
         raise NotImplementedError
 
@@ -267,7 +283,7 @@ class _Batches(Generic[T]):
 
     def _check_silence(self, shard: int) -> None:
         if why := self._shards.why.get(shard) or self._groups.why.get(self._owner(shard)):
-            raise Unavailable(f"not sent, because an earlier request of this call failed: {why}")
+            raise Unavailable(f"{NOT_SENT}: {why}")
 
     async def _timed(self, batch: _Batch) -> list[_Batch]:
         """Send, and note whether the shard and its group answer."""
@@ -313,17 +329,17 @@ class _Puts(_Batches[int]):
         return [batch for turn in turns for batch in turn if batch is not None]
 
     def _of_shard(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
-        first = size = 0
+        first, size, most = 0, 0, min(PUT_KEYS, self._batch_keys)
         for number, key in enumerate(keys):
             more = len(key) + len(self.steps[key].value)
-            if number > first and (number - first == PUT_KEYS or size + more > PUT_BYTES):
+            if number > first and (number - first == most or size + more > PUT_BYTES):
                 yield _Batch(shard, keys[first:number])
                 first, size = number, 0
             size += more
         yield _Batch(shard, keys[first:])
 
     def _size(self, batch: _Batch) -> int:
-        return sum([max(len(self.steps[key].value), KEY_BYTES) for key in batch.keys])
+        return sum([max(len(self.steps[key].value), self._key_bytes) for key in batch.keys])
 
     def _is_small(self, batch: _Batch) -> bool:
         return sum([len(self.steps[key].value) for key in batch.keys]) < REQUEST_BYTES
@@ -352,10 +368,13 @@ class _Gets(_Batches[Versioned | None]):
     """The batches of `get_many`. A missing key has the result None."""
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
-        return self._parts([key for keys in by_shard.values() for key in keys], GET_KEYS)
+        return self._parts([key for keys in by_shard.values() for key in keys], self._most())
 
-    def _size(self, batch: _Batch) -> None:
-        return None
+    def _most(self) -> int:
+        return min(GET_KEYS, self._batch_keys)
+
+    def _size(self, batch: _Batch) -> int:
+        return max(len(batch.keys) * self._key_bytes, self._client._in_flight[self._owner(batch.shard)].expected)
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
         if len(batch.keys) == 1:
@@ -370,13 +389,13 @@ class _Gets(_Batches[Versioned | None]):
             self._found[keys[0]] = found
             if found is not None:
                 in_flight.learn_size(len(found.value))
-            return self._parts(keys[1:], GET_KEYS)
+            return self._parts(keys[1:], self._most())
         reply = await (request.go_on() if request else self._client._read(Method.GET_MANY, [keys], shard, self._limit))
         later, elsewhere, size = [], [], 0
         for key, result in zip(keys, read_result(reply, partial(gets_of, len(keys))), strict=True):
             if not isinstance(result, Code):
                 self._found[key] = result
-                size += KEY_BYTES if result is None else max(len(result.value), KEY_BYTES)
+                size += 0 if result is None else len(result.value)
             elif result is Code.LATER and key is not keys[0]:
                 later.append(key)
             else:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 
 import pytest
 import trio
 
+import shardkv
 from shardkv.client import many
 from shardkv.client.api import Client, make_group_client
 from shardkv.config import shard_of
@@ -38,17 +41,20 @@ class Server:
 
     def _take(self, requests: Sequence[Request]) -> None:
         for request in requests:
-            reply = self.instead(request)
-            if reply in (None, "lost"):
-                with self.engine.write() as txn:
-                    if request.method == Method.WRITE:
-                        at = AppliedAt(LogId(1, 1), 1000, FIRST_LEVEL)
-                        true = apply_operation(self.machine, txn, Operation(*request.args), at)
-                    else:
-                        true = self.machine.read(txn, request.method, request.args, 1000)
-                reply = error(Code.MAYBE, "lost") if reply else true
-            if reply != "silent":
-                request.reply(reply)
+            self.answer(request)
+
+    def answer(self, request: Request) -> None:
+        reply = self.instead(request)
+        if reply in (None, "lost"):
+            with self.engine.write() as txn:
+                if request.method == Method.WRITE:
+                    at = AppliedAt(LogId(1, 1), 1000, FIRST_LEVEL)
+                    true = apply_operation(self.machine, txn, Operation(*request.args), at)
+                else:
+                    true = self.machine.read(txn, request.method, request.args, 1000)
+            reply = error(Code.MAYBE, "lost") if reply else true
+        if reply != "silent":
+            request.reply(reply)
 
 
 def alone(body: Callable[[Server, Client], Awaitable[None]], *, sessions: bool = True) -> None:
@@ -91,6 +97,49 @@ def test_two_spellings_of_a_key_are_two_puts_in_order() -> None:
         found = await kv.put_many({"a": b"1", b"a": b"2", "b": b"3"})
         assert list(found.items()) == [("a", 1), (b"a", 2), ("b", 1)]
         assert await kv.get_many(["a", b"a"]) == {"a": (b"2", 2), b"a": (b"2", 2)}
+
+    alone(body)
+
+
+def test_the_second_spelling_is_not_sent_while_the_first_may_still_take_effect() -> None:
+    async def body(server: Server, kv: Client) -> None:
+        server.instead = lambda request: "lost" if request.method == Method.WRITE else None
+        assert list(map(type, (await kv.put_many({"a": b"1", b"a": b"2"})).values())) == [Maybe, Unavailable]
+        assert await kv.get("a") == (b"1", 1)
+
+    alone(body, sessions=False)
+
+
+def test_a_closed_client_raises_also_without_keys(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with shardkv.open(tmp_path) as kv:
+            pass
+        for call in (kv.put_many, kv.get_many):
+            with pytest.raises(RuntimeError, match="closed"):
+                await call({})
+
+    asyncio.run(main())
+
+
+def test_a_short_deadline_is_not_spent_behind_other_keys_of_the_call() -> None:
+    """The server does 2,000 keys in a second. That it was silent before must not count either."""
+
+    async def body(server: Server, kv: Client) -> None:
+        values, queue, take = values_of(1000), trio.Lock(), server.answer
+
+        async def slowly(request: Request) -> None:
+            async with queue:
+                await trio.sleep(len(keys_in(request)) / 2000)
+                take(request)
+
+        await kv.put("any", b"")
+        server.instead = lambda request: "silent"
+        await kv.put_many(values, deadline_s=0.2)
+        server.instead = lambda request: None
+        async with trio.open_nursery() as nursery:
+            server.answer = lambda request: nursery.start_soon(slowly, request)
+            assert set((await kv.put_many(values, deadline_s=0.2)).values()) == {1}
+            assert set((await kv.get_many(values, deadline_s=0.2)).values()) == {(b"v", 1)}
 
     alone(body)
 
