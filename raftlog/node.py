@@ -333,9 +333,13 @@ class Node:
             if not membership.has_removed(envelope.sender):
                 if type(envelope.message) is StateHash:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
-                elif type(envelope.message) is not AppendEntries or not self._backlog.is_long():
+                elif type(envelope.message) is not AppendEntries or self._keeps_up():
                     self._inbox.append(envelope)
         self.wake()
+
+    def _keeps_up(self) -> bool:
+        """Gathered entries are no long backlog, even if a pause of this process has made them old."""
+        return self._gather_until is not None or not self._backlog.is_long()
 
     def time_ms(self) -> int:
         """See `ReplicatedStateMachine.time_ms`."""

@@ -17,6 +17,7 @@ from shardkv.protocol import Code, Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
+from shardkv.raftlog.rsm import BACKLOG_S
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, RaftRole
 from shardkv.tools.cluster.processes import free_ports
@@ -220,6 +221,23 @@ def test_a_follower_that_hears_nothing_more_applies_what_it_knows_to_be_committe
         assert node.rsm.applied.index < node.core.state.commit
         await trio.sleep(GATHER_S + 0.02)
         assert node.rsm.applied.index == node.core.state.commit
+
+    simulate(body)
+
+
+def test_a_follower_that_was_paused_while_it_gathered_takes_the_next_entries() -> None:
+    async def body(world: SimWorld) -> None:
+        leader, node, _ = await follower_of_one_writer(world, b"v", 5)
+        await trio.sleep(0.003)
+        sent: list[Any] = []
+        leader.transport.send = sent.extend
+        leader.submit(Operation(0, 0, 0, 0, encode_command(Put(b"k", b"w", None))), lambda _: None)
+        await trio.sleep(0.001)
+        assert node.rsm.applied.index < node.core.state.delivered
+        clock = node.clock
+        node.clock = lambda: clock() + 2 * BACKLOG_S
+        node.at_once(node.deliver)([envelope for envelope in sent if envelope.to == node.core.state.me])
+        assert node.core.state.log.last == leader.core.state.log.last
 
     simulate(body)
 
