@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket
 import ssl
+import struct
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -322,3 +324,27 @@ def test_a_key_with_a_password_is_refused_without_a_question(tmp_path: Path) -> 
     key.write_bytes(serialization.load_pem_private_key(key.read_bytes(), None).private_bytes(*form))
     with pytest.raises(ValueError, match="needs a password"):
         Certificate(cert, key)
+
+
+@pytest.mark.parametrize("encrypt", [False, True])
+@pytest.mark.parametrize("end", ["half closed", "half closed in a request", "reset"])
+async def test_a_server_that_waits_for_data_sees_the_end_of_a_connection(encrypt: bool, end: str) -> None:
+    port = server(certificate("server"))
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            address = await nursery.start(port.serve, ("127.0.0.1", 0))
+            stream, _ = await dial(address, Hello(Kind.CLIENT, CLUSTER, GID), replace(PROGRAM, encrypt=encrypt))
+            assert isinstance(stream, TlsStream) == encrypt
+            raw = stream.raw if encrypt else stream
+            async with stream:
+                data = b"".join(encode_batch([encode_request(1, 1, [b"x"])]))
+                await stream.send_all(data)
+                assert await stream.receive_some() and port.connections == 1
+                if end == "half closed in a request":
+                    await raw.send_all((stream.seal(data) if encrypt else data)[:-1])
+                if end == "reset":
+                    raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                await (raw.aclose() if end == "reset" else raw.send_eof())
+                while port.connections:
+                    await trio.sleep(0.001)
+            nursery.cancel_scope.cancel()
