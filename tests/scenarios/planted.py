@@ -19,7 +19,7 @@ from tests.mutants.planting import Edit, Mutant, plant
 SEEDS = (5, 6, 7)
 """Played until one fails."""
 
-_APPLY = "        _, found, shard = self._decode(txn, command)\n        if isinstance(found, CodecError):\n"
+_APPLY = "        _, found, shard = last if last[0] is command else self._decode(txn, command)\n"
 _DEAD = "DEAD: list[LogId] = []\n\n\n"
 
 OWN = (
