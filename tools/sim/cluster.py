@@ -12,9 +12,11 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from random import Random
 from typing import Any
 
 from shardkv.client.api import Client, make_client, make_group_client
+from shardkv.client.first_attempt import FirstAttempts
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Router, Routing
 from shardkv.config import NSHARDS, ShardConfig
@@ -37,6 +39,7 @@ from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.group import SimGroup, SimPeer, needs_of, server_name
 from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
+from shardkv.tools.sim.tcp import TcpDriver, TcpNetwork
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet import World
 
@@ -281,17 +284,25 @@ class SimCluster:
         from their store itself, as in the labs. That is the default in a cluster without controller peers.
         """
         machine = host or self._client_host()
-        rpc = self._world.net.rpc(machine)
+        rpc: Any = self._world.net.rpc(machine)
         rng = self._world.rng("clerk", machine.name)
         if own_controller is False or (own_controller is None and self._service):
-            return make_client(rpc, self.store._addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
+            kv = make_client(rpc, self.store._addresses, rng, deadline_s=deadline_s, sessions=sessions, resend=resend)
+        else:
+            kv = Client(self._own_router(rpc, machine, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
+        if isinstance(self._world.net, TcpNetwork):
+            kv._first = FirstAttempts(kv, TcpDriver(rpc))
+        return kv
+
+    def _own_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:
+        """A router that reads the configuration from the store."""
         store = RemoteStore(make_group_client(rpc, self.store._addresses, rng=rng))
         reader = Controller(store, self._group_of(rpc, machine.name), nonce=b"", shards=self._shards, cluster=self._id)
 
         async def query() -> Routing:
             return await reader.query()
 
-        return Client(Router(rpc, query, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
+        return Router(rpc, query, rng)
 
     def controller_client(self) -> ControllerClient:
         """A client of the controller peers, which adds and removes groups and moves shards."""

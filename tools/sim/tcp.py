@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from shardkv.client.drivers import Call, TrioDriver
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role, Token
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, CallFailed, EnvelopeSink, Request, RequestSink
@@ -150,14 +151,29 @@ class TcpCaller:
         await self._host.resumed()
         caller = HOST.set(self._host.machine)
         try:
-            address = address if ":" in address else f"{address}:{PORT}"
-            return await self._client.call(address, method, args, gid=gid, timeout_s=timeout_s, keep=keep)
+            return await self._client.call(_with_port(address), method, args, gid=gid, timeout_s=timeout_s, keep=keep)
         except CallFailed:
             if not self._host.alive:
                 await trio.sleep_forever()
             raise
         finally:
             HOST.reset(caller)
+
+
+class TcpDriver(TrioDriver):
+    """Makes the first attempts of a client on the connections of a `TcpCaller`, as `shardkv.connect` does on Trio."""
+
+    def __init__(self, caller: TcpCaller) -> None:
+        super().__init__(caller._client)
+        self._host = caller._host
+
+    def call(self, address: str, gid: int) -> Call | None:
+        """See `Driver.call`. A host that does not run sends nothing."""
+        return super().call(_with_port(address), gid) if self._host.alive and not self._host.paused else None
+
+
+def _with_port(address: str) -> str:
+    return address if ":" in address else f"{address}:{PORT}"
 
 
 class TcpNetwork(SimNetwork):
