@@ -162,6 +162,8 @@ class GroupCaller:
         self.denied: dict[str, str] = {}
         """Peers that did not accept this client's token, and what they said. If all refuse it, calls raise `Refused`. A
         single peer may not know a new token yet."""
+        self.given_up = 0
+        """How many attempts were cancelled since the last reply, when theirs was late."""
         self._attempts = 0
         """Those in progress, without those that may take any time."""
         self._line, self._session_line = trio.lowlevel.ParkingLot(), trio.lowlevel.ParkingLot()
@@ -237,6 +239,7 @@ class GroupCaller:
         if self.wrong_servers or self.denied:
             self.wrong_servers.pop(server, None)
             self.denied.pop(server, None)
+        self.given_up = 0
         self._trips[method].add(seconds)
         if self._repeats < REPEATS_MAX:
             self._repeats = min(self._repeats + REPEATS_PER_ANSWER, REPEATS_MAX)
@@ -244,6 +247,7 @@ class GroupCaller:
     def gave_up(self, server: str, waited_s: float) -> None:
         """An attempt was cancelled. The caller's deadlines may always be before those of the attempts."""
         if waited_s > SHORTEST_LATE_S:
+            self.given_up += 1
             self._next_after(server)
 
     def _first(

@@ -308,7 +308,8 @@ class Router:
     def peers(self) -> list[tuple[int, str]]:
         """The group and the address of each peer that serves shards, as far as they are known."""
         groups = {} if self._routing is None else dict(self._routing.addresses)
-        groups.update((gid, caller.addresses) for gid, caller in self._groups.items())
+        callers = self._groups.copy()  # `known` adds to them in other threads
+        groups.update((gid, caller.addresses) for gid, caller in callers.items())
         return [(gid, address) for gid, addresses in groups.items() for address in addresses]
 
 
@@ -356,6 +357,10 @@ class GroupFinder:
         known yet."""
         shards = (await self.router.config()).shards
         self.shard = self._of if isinstance(self._of, int) else shard_of(self._of, len(shards))
+        group = self.router.group(self.shard, ahead=False)
+        if group is not None and group.given_up >= len(group.addresses) and not self.router.is_closed:
+            group.given_up = 0  # calls may be too short to find out by themselves that all peers are `silent`
+            self.router.ask()
         return self.shard
 
     async def group(self) -> GroupCaller:
