@@ -212,7 +212,7 @@ class WriteRequest(Request[T]):
 
     def settle(self, now: float) -> bool:
         if self._settle(_WRITE, ok_fields(self._command), now):
-            self._write.note(self._reply, now)
+            self._write.note(self._reply, self._call.began)  # the reply may have lain in a blocked loop
             self._leave_session()
         return self.is_over
 

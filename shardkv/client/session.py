@@ -110,8 +110,9 @@ class ShardSession:
         self._entered -= 1
 
     def is_free(self, now: float) -> bool:
-        """Whether a write may `begin` without `enter`. It must then check itself that its number is within the window."""
-        return not self._entering and now < self.recent_until and len(self.open) < WINDOW
+        """Whether a write may `begin` without `enter`. It must then check itself that its number is within the window.
+        That must rarely fail: each number that is wasted takes the next one further from what the servers accept."""
+        return not self._entering and now < self.recent_until and not (self.open and self.is_full)
 
     async def _ask_tick(self, finder: GroupFinder) -> None:
         """All writes to the shard wait for this request, also those of a lock. So it is always urgent."""

@@ -20,11 +20,14 @@ import shardkv
 from shardkv import txn
 from shardkv.client import group_caller
 from shardkv.client.api import find_token
+from shardkv.client.router import Router
 from shardkv.client.session import WINDOW, ShardSession
 from shardkv.protocol import Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps, dumps_plain
 from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.frames import encode_request
+from shardkv.tools.sim.cluster import start_cluster
+from shardkv.tools.sim.world import simulate
 from tests.raftlog.net.worlds import certificate
 from tests.shardkv.client.callers import Faulty, in_threads, on_asyncio, on_trio
 from tests.shardkv.served import LIMIT_S
@@ -217,6 +220,43 @@ def test_no_write_acknowledges_one_that_another_thread_is_just_beginning():
     assert [(header.seq, header.acked_below) for header in headers] == [(2, 1), (1, 1)] and session.next_seq == 3
 
 
+def test_a_thread_may_meet_a_new_group_while_the_loop_lists_the_peers():
+    class Interrupted:
+        @property
+        def addresses(self):
+            router._caller(2, ("b",))
+            return ("a",)
+
+    router = Router(None, None, Random(1))
+    router._groups[1] = Interrupted()
+    assert router.peers() == [(1, "a")]
+
+
+def test_clients_in_a_world_with_tcp_make_first_attempts():
+    """So the seeds of `shardkv simulate` cover them."""
+
+    async def body(world):
+        kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1)).client()
+        await kv.put("k", b"first")
+        kv._run = None
+        assert await kv.put("k", b"v") == 2 and await kv.get("k") == (b"v", 2)
+
+    simulate(body, tcp=True)
+
+
+@everywhere
+def test_calls_that_all_end_before_their_attempts_let_the_controllers_be_asked(cluster, connect):
+    """The group may have other peers by now, and the old ones may be gone without a word."""
+    with connect(cluster.address) as kv:
+        ready(kv)
+        router, asked = kv.client._router, []
+        router.ask, cluster.holding = lambda: asked.append(1), True
+        for _ in range(2):
+            with pytest.raises(shardkv.Unavailable):
+                kv.get("k", deadline_s=0.12)
+        assert asked
+
+
 def test_the_pauses_of_a_client_add_little_to_a_short_election():
     group, waited_s = group_caller.GroupCaller(None, 1, "abc", rng=Random(1)), 0.0
     for failures in range(1, 100):
@@ -288,6 +328,42 @@ def test_the_background_writes_while_a_blocked_loop_has_all_places_of_the_sessio
         assert len(kv._kept_values()) == 1
         await kv._run(kv._release_values)
         assert not kv._kept_values() and (await kv.get("k")).version == WINDOW + 2
+
+    with_asyncio(cluster, body)
+
+
+def test_writes_that_find_the_window_full_waste_no_numbers(cluster, patient):
+    """Otherwise a write that needs a new number gets one that the servers refuse."""
+
+    async def body(kv):
+        session = kv._session.of(0)
+        session.begin("slow")
+        for _ in range(WINDOW - 1):
+            await kv.put("k", b"v")
+        run, go = kv._run, asyncio.Event()
+
+        async def later(work):
+            await go.wait()
+            return await run(work)
+
+        kv._run = later
+        writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW + 1)]
+        await asyncio.sleep(0)
+        header = session.begin("renewed")
+        session.leave("slow"), session.leave("renewed"), go.set()
+        await asyncio.gather(*writes)
+        assert header.seq - header.acked_below == WINDOW
+
+    with_asyncio(cluster, body)
+
+
+def test_a_tick_gets_older_while_its_reply_lies_in_a_blocked_loop(cluster, patient):
+    async def body(kv):
+        write = asyncio.create_task(kv.put("k", b"v"))
+        await asyncio.sleep(0)
+        blocked_at = kv._first.driver.now()
+        await write
+        assert kv._session.of(0).recent_until <= blocked_at + 2 * LIMIT_S
 
     with_asyncio(cluster, body)
 
