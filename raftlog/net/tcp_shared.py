@@ -16,7 +16,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from threading import RLock
+from threading import RLock, get_ident
 from typing import Any
 
 import trio
@@ -95,6 +95,9 @@ class Wire:
         """The guest whose thread waits at the socket, if any. It is a dictionary because `setdefault` is one step."""
         self.bell: tuple[socket.socket, socket.socket] | None = None
         """See `add_bell` and `ring`."""
+        self.waiting: set[int] = set()
+        """The threads that wait for `_lock`."""
+        self._turns = 0
         self._tls = stream if isinstance(stream, TlsStream) else None
         self._lock = RLock()
         self._is_in_use = False
@@ -153,7 +156,17 @@ class Wire:
             self.bell[0].recv(RECEIVE_BYTES)
 
     def _take_lock(self) -> bool:
-        return self._lock.acquire(True, STUCK_S) or self._lock.acquire(True, STUCK_S)
+        """False if one thread has had it all the time. Many that take turns are not stuck, however long it takes."""
+        me, turns = get_ident(), -1
+        try:
+            self.waiting.add(me)
+            while turns != self._turns:
+                turns = self._turns
+                if self._lock.acquire(True, STUCK_S) or self._lock.acquire(True, STUCK_S):
+                    return True
+            return False
+        finally:
+            self.waiting.discard(me)
 
     def _locked(self, work: Callable[..., Any], *args: Any) -> Any:
         """The result of `work`, or None if the connection has ended. Any error ends it."""
@@ -165,6 +178,7 @@ class Wire:
                 self._fail("a thread is stuck in the connection")
             elif not self.why:
                 self._is_in_use = True
+                self._turns += 1
                 result = work(*args)
                 self._is_in_use = False
                 return result

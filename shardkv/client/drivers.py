@@ -21,6 +21,9 @@ from shardkv.raftlog.net.tcp_shared import Guest, SharedRpcClient, Wire
 
 CALLS_AT_ONCE = 512
 """With so many calls on a connection, further ones go to the client's loop, where they take turns."""
+THREADS_IN_LINE = 32
+"""With so many threads waiting for a connection, further calls go to the client's loop, which sends many in one write. Beside
+a thread that computes, each turn takes tens of milliseconds, and the loop waits in the same line."""
 LATE_READS = 64
 """How often a socket is read before its calls count as late. The caller may have been busy while the replies came."""
 
@@ -152,7 +155,9 @@ class ThreadDriver:
     def call(self, address: str, gid: int) -> Call | None:
         """See `Driver.call`."""
         wire = open_wire(self._rpc, address, gid)
-        return _ThreadCall(wire) if wire is not None and (wire.bell is not None or wire.add_bell()) else None
+        if wire is None or len(wire.waiting) >= THREADS_IN_LINE:
+            return None
+        return _ThreadCall(wire) if wire.bell is not None or wire.add_bell() else None
 
     def soon(self, call: Callable[[], object]) -> None:
         """See `Driver.soon`."""

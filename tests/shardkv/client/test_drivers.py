@@ -20,6 +20,7 @@ import shardkv
 from shardkv import txn
 from shardkv.client import group_caller
 from shardkv.client.api import find_token
+from shardkv.client.drivers import THREADS_IN_LINE
 from shardkv.client.router import Router
 from shardkv.client.session import WINDOW, ShardSession
 from shardkv.protocol import Put, Transact, encode_command
@@ -218,6 +219,31 @@ def test_no_write_acknowledges_one_that_another_thread_is_just_beginning():
     session._numbers = numbers()
     headers.append(session.begin("first"))
     assert [(header.seq, header.acked_below) for header in headers] == [(2, 1), (1, 1)] and session.next_seq == 3
+
+
+def test_a_long_line_of_threads_does_not_end_their_connection_and_does_not_grow(cluster, patient):
+    """Beside threads that compute, the line takes seconds."""
+
+    class Taken:
+        """Other threads take the lock in turns, for three times as long as one may keep it."""
+
+        def acquire(self, *args):
+            if threading.current_thread() is threading.main_thread() and next(tries) < 7:
+                wire._turns += 1
+                return False
+            return lock.acquire(*args)
+
+        def release(self):
+            lock.release()
+
+    with shardkv.connect_sync(cluster.address, sessions=False) as kv:
+        kv.put("k", b"first")
+        client, tries = kv.opened(), count()
+        (key, wire), *_ = (item for item in client._router.rpc.wires.items() if item[0][1] == 1)
+        lock, wire._lock = wire._lock, Taken()
+        assert kv.put("k", b"v") == 2 and not wire.why and client._first.driver.call(*key)
+        wire.waiting.update(range(THREADS_IN_LINE))
+        assert client._first.driver.call(*key) is None and kv.put("k", b"v") == 3
 
 
 def test_a_thread_may_meet_a_new_group_while_the_loop_lists_the_peers():
