@@ -167,8 +167,9 @@ class ClientCore:
                 shard = await finder.start()
                 if write is None:
                     if self._session is not None:
-                        session = session or self._session.for_loop(shard)
-                        await session.enter(finder, urgent=self._is_urgent)
+                        session = session or self._session.of(shard)
+                        while not await session.enter(finder, urgent=self._is_urgent):
+                            session = self._session.spare(shard)
                     write = Write(command, data, session, self._resend)
                     write.begin()
                 write.may_stall = False

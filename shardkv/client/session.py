@@ -88,13 +88,18 @@ class ShardSession:
     _line: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
     _asking: trio.Lock = field(default_factory=trio.Lock)
 
-    async def enter(self, finder: GroupFinder, *, urgent: bool) -> None:
+    async def enter(self, finder: GroupFinder, *, urgent: bool) -> bool:
         """Wait until a write may `begin`, which it must do at once: there is a place in the window, and the tick is recent.
-        Writes get their places in order, the `urgent` ones first."""
-        self._entering += 1  # before it looks: see `leave`
+        Writes get their places in order, the `urgent` ones first.
+
+        False, and no place, if it would wait for a write that `may_stall`: a lock is renewed also while the program's asyncio
+        loop is blocked."""
+        self._entering += 1  # before it looks: see `leave` and `is_free`
         has_place = False
         try:
             if self.is_full:  # always so while others wait, or `let_in` is about to run
+                if any(isinstance(write, Write) and write.may_stall for write in list(self.open)):
+                    return False
                 await (self._urgent if urgent else self._line).park()
             else:
                 self._entered += 1
@@ -108,6 +113,7 @@ class ShardSession:
         finally:
             self._entering -= 1
         self._entered -= 1
+        return True
 
     def is_free(self, now: float) -> bool:
         """Whether a write may `begin` without `enter`. It must then check itself that its number is within the window.
@@ -183,14 +189,10 @@ class ClientSession:
             session = self._shards.setdefault(shard, ShardSession(self.client))
         return session
 
-    def for_loop(self, shard: int) -> ShardSession:
-        """The session for a write that begins in the client's loop. It must not wait for one that `may_stall`: a lock is
-        renewed also while the program's asyncio loop is blocked. So then it goes into a second session."""
-        session = self.of(shard)
-        if session.is_full and any(isinstance(write, Write) and write.may_stall for write in list(session.open)):
-            self._spare = self._spare or ClientSession(SystemRandom())
-            return self._spare.of(shard)
-        return session
+    def spare(self, shard: int) -> ShardSession:
+        """A second session on `shard`, for writes that cannot `enter` the first. Only the client's loop uses it."""
+        self._spare = self._spare or ClientSession(SystemRandom())
+        return self._spare.of(shard)
 
     def kept_values(self) -> list[tuple[ShardSession, bytes]]:
         """The sessions for which a shard still keeps a reply with a value, each with a key of that shard. Any thread may

@@ -358,6 +358,29 @@ def test_the_background_writes_while_a_blocked_loop_has_all_places_of_the_sessio
     with_asyncio(cluster, body)
 
 
+def test_the_background_writes_also_if_the_loop_takes_all_places_just_before_it(cluster, patient, monkeypatch):
+    enter, chosen, is_full = ShardSession.enter, threading.Event(), threading.Event()
+
+    def interrupted(*args, **kwargs):
+        chosen.set()
+        is_full.wait(LIMIT_S)
+        return enter(*args, **kwargs)
+
+    async def body(kv):
+        monkeypatch.setattr(ShardSession, "enter", interrupted)
+        with ThreadPoolExecutor(1) as pool:
+            renewal = pool.submit(asyncio.run, kv.put("k", b"w"))
+            assert chosen.wait(LIMIT_S)
+            writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW)]
+            await asyncio.sleep(0)
+            assert kv._session.of(0).is_full
+            is_full.set()
+            version = renewal.result(LIMIT_S)
+        assert sorted([version, *await asyncio.gather(*writes)]) == list(range(2, WINDOW + 3))
+
+    with_asyncio(cluster, body)
+
+
 def test_writes_that_find_the_window_full_waste_no_numbers(cluster, patient):
     """Otherwise a write that needs a new number gets one that the servers refuse."""
 
