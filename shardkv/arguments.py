@@ -70,6 +70,14 @@ def ttl_ms(ttl: Any) -> int | None:
     return max(1, round(float(seconds) * 1000))
 
 
+def deadline_seconds(deadline_s: float | None) -> float | None:
+    """The deadline as it is. Any kind of number will do."""
+    if deadline_s is not None and not hasattr(deadline_s, "__float__"):
+        hint = ": use its total_seconds()" if isinstance(deadline_s, timedelta) else ""
+        raise TypeError(f"deadline_s must be a number of seconds or None, not {deadline_s!r:.60}{hint}")
+    return deadline_s
+
+
 def transaction(when: Iterable[Check], steps: tuple[Step, ...], otherwise: Iterable[Step]) -> Transact:
     """The arguments of `txn` as a command."""
     command = Transact(tuple(when), steps, tuple(otherwise))

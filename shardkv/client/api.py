@@ -222,9 +222,9 @@ class Client(ClientCore):
         """Do one step if its key has the version and this client holds the lock. Otherwise raise what has failed."""
         checks = [] if version is None else [Check(step.key, version)]
         if lock is not None:
-            if not isinstance(lock, Lock | SyncLock):
+            if not isinstance(held := getattr(lock, "held", None), Check):
                 raise TypeError(f"a lock must be what `kv.lock(name, ttl)` returns, not {lock!r:.60}")
-            checks.append(lock.held)
+            checks.append(held)
         checked = Transact(tuple(checks), (step,), tuple(GetStep(check.key) for check in reversed(checks)))
         done = await self._run_transact(checked, deadline_s)
         if done.held:

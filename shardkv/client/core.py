@@ -17,6 +17,7 @@ from typing import (
 
 import trio
 
+from shardkv.arguments import deadline_seconds
 from shardkv.client.background import Runner, run_here
 from shardkv.client.compare import compared_keys, write_compared
 from shardkv.client.first_attempt import FirstAttempts, ReadRequest, WriteRequest
@@ -76,7 +77,8 @@ class ClientCore:
         self._is_urgent = False
 
     def _deadline(self, given: Any) -> float | None:
-        return self.deadline_s if given is _DEFAULT else given
+        limit = self.deadline_s if given is _DEFAULT else given
+        return limit if type(limit) is float else deadline_seconds(limit)
 
     def _kept_values(self) -> list[tuple[ShardSession, bytes]]:
         return [] if self._session is None else self._session.kept_values()

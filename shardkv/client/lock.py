@@ -30,7 +30,7 @@ from typing import Any, NamedTuple, Protocol, Self
 import trio
 
 from shardkv import txn
-from shardkv.arguments import key_bytes, ttl_ms
+from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.client.background import Runner
 from shardkv.client.router import Router
 from shardkv.client.watch import SILENT_S, Watch
@@ -81,7 +81,8 @@ class Lock:
         self._key = key_bytes(name)
         self._ttl = (ttl_ms(ttl) or 0) / 1000
         self._caller = client
-        self._deadline_s = deadline_s
+        self._deadline_s = deadline_seconds(deadline_s)
+        deadline_seconds(client.deadline_s)  # the release needs it
         self._turn = trio.Semaphore(1)
         """One of the callers that share this object has it. It keeps it until its block ends, also if the lock is lost."""
         self._news = _News()

@@ -4,6 +4,9 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from datetime import timedelta
+from fractions import Fraction
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -110,6 +113,36 @@ def test_a_wrong_lock_step_or_check_is_named(tmp_path):
             with pytest.raises(TypeError, match=cause):
                 call()
         assert kv.get("k", None) is None
+        with kv.lock("job", 30) as lock:
+            assert kv.put("k", b"v", lock=SimpleNamespace(held=lock.held)), "a program's own wrapper of a lock"
+
+
+@pytest.mark.parametrize("wrong", [timedelta(seconds=5), "5"])
+def test_a_deadline_that_is_no_number_is_named(wrong):
+    async def body(cluster, kv):
+        async def locked(**deadline):
+            async with kv.lock("job", 30, **deadline):
+                pass
+
+        calls = [
+            partial(kv.get, "k"),
+            partial(kv.put, "k", b"v"),
+            partial(kv.add, "k"),
+            partial(kv.get_many, ["k"]),
+            partial(kv.put_many, {"k": b"v"}),
+            lambda **deadline: anext(aiter(kv.scan(**deadline))),
+            locked,
+        ]
+        for call in calls:
+            with pytest.raises(TypeError, match="deadline_s must be a number of seconds"):
+                await call(deadline_s=wrong)
+        kv.deadline_s = wrong
+        for call in calls:
+            with pytest.raises(TypeError, match="deadline_s must be a number of seconds"):
+                await call()
+        assert await kv.get("k", None, deadline_s=Fraction(5)) is None
+
+    play(body)
 
 
 @pytest.mark.parametrize("down", [False, True])
