@@ -163,7 +163,7 @@ def _check_progress(core: RaftCore, peer: PeerId, progress: Progress, last: int)
 
 class Before(NamedTuple):
     """A core at an earlier time, for `check_step`. `tail` has a leader's entries above `commit`, `rounds` the (context,
-    index) of the reads that wait."""
+    index) of the reads that wait; so many of the first are `confirmed`. `counting` are the peers that count meanwhile."""
 
     now: float
     me: PeerId
@@ -181,6 +181,8 @@ class Before(NamedTuple):
     last: LogId
     tail: tuple[Entry, ...]
     rounds: tuple[tuple[int, int], ...]
+    confirmed: int
+    counting: tuple[PeerId, ...]
 
 
 def core_now(core: RaftCore) -> Before:
@@ -204,15 +206,16 @@ def core_now(core: RaftCore) -> Before:
         log.base,
         last,
         log.slice(state.commit + 1, last.index, ALL_BYTES) if leads and state.commit < last.index else (),
-        _rounds(state),
+        *_rounds(state),
     )
 
 
-def _rounds(state: CoreState) -> tuple[tuple[int, int], ...]:
+def _rounds(state: CoreState) -> tuple[tuple[tuple[int, int], ...], int, tuple[PeerId, ...]]:
     role = state.role
     if not isinstance(role, Leader) or not (role.confirmed or role.rounds):
-        return ()
-    return tuple((r.context, r.index) for r in (*role.confirmed, *role.rounds))
+        return (), 0, ()
+    rounds = tuple((r.context, r.index) for r in (*role.confirmed, *role.rounds))
+    return rounds, len(role.confirmed), tuple(peer for peer, p in role.progress.items() if p.counts)
 
 
 def check_step(before: Before, core: RaftCore) -> Before:
@@ -271,18 +274,29 @@ def _check_led_on(core: RaftCore, before: Before, after: Before) -> None:
         raise _broken(core, f"a leader's stable fell: {before.stable} -> {after.stable}")
     if after.commit.index > before.commit.index and after.commit.term != state.term:
         raise _broken(core, f"it committed {after.commit}, an entry of an older term, by counting")
-    answered = [read_round for read_round in before.rounds if read_round not in after.rounds]
-    if not answered:
-        return
-    seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts]
-    confirmed = quorum_value(state.membership, [*seen, (state.me, float("inf"))])
-    for context, index in answered:
-        then = state.log.membership_at(max(index, state.log.base.index))
-        # A round may have been confirmed before a voter came or went, and have waited for the state machine since.
-        gone = [(peer, float("inf")) for peer in then.voting if peer not in leader.progress]
-        if index > state.applied or context > max(confirmed, quorum_value(then, [*seen, *gone])):
-            behind = f"applied {state.applied}, a quorum has acknowledged {confirmed:g}"
-            raise _broken(core, f"answered the reads at {index} of round {context}: {behind}")
+    for context, index in before.rounds:
+        if index > state.applied and (context, index) not in after.rounds:
+            raise _broken(core, f"answered the reads at {index} of round {context}: applied {state.applied}")
+    # The majority is checked when a round is confirmed. While the round then waits, a voter may cease to count.
+    waiting = after.rounds[after.confirmed :]
+    for context, index in dict.fromkeys((*before.rounds, *after.rounds)):
+        if (context, index) not in waiting and (context, index) not in before.rounds[: before.confirmed]:
+            _check_confirmed(core, before, context, index)
+
+
+def _check_confirmed(core: RaftCore, before: Before, context: int, index: int) -> None:
+    """Since `before`, a voter may have confirmed the round and then come, gone or ceased to count."""
+    state, leader = core.state, core.state.role
+    assert isinstance(leader, Leader)
+    seen = [(peer, float(p.context)) for peer, p in leader.progress.items() if p.counts or peer in before.counting]
+    seen.append((state.me, float("inf")))
+    then = state.log.membership_at(max(index, state.log.base.index))
+    gone = [(peer, float("inf")) for peer in then.voting if peer not in leader.progress and peer != state.me]
+    confirmed = max(quorum_value(state.membership, seen), quorum_value(then, [*seen, *gone]))
+    if context > confirmed:
+        raise _broken(
+            core, f"confirmed the reads at {index} of round {context}: a quorum has acknowledged {confirmed:g}"
+        )
 
 
 # --- the effects of a core ---------------------------------------------------------------------------------------
