@@ -327,7 +327,7 @@ class Run:
         controller = self.cluster._controller().controller
         await self._in_time("the running change is finished", lambda: self._finished(controller))
         if self.shape.upgrade:
-            await self._in_time("the upgrade is finished", self.upgrade.finish)
+            await self._in_time("the upgrade is finished", self._upgraded)
         await self._in_time("a group is there", lambda: self._a_group(controller))
         await self._in_time("every key can be read and written", lambda: self._served(controller))
         if self.shape.recipes and not self.nemesis.gone:
@@ -472,6 +472,22 @@ class Run:
                         routing = await controller.query()
                     running = routing.next is not None
                 await trio.sleep(0.1)
+            nursery.cancel_scope.cancel()
+
+    async def _upgraded(self) -> None:
+        """An upgrade waits for the running change. One that was asked for during the faults may be posted only now, and may
+        wait for a group that is down for good."""
+
+        async def operator() -> None:
+            while True:
+                await self._operator()
+
+        if not self.nemesis.gone:
+            await self.upgrade.finish()
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(operator)
+            await self.upgrade.finish()
             nursery.cancel_scope.cancel()
 
     async def _operator(self) -> None:

@@ -49,6 +49,13 @@ def test_a_seed_passes_with_our_tcp_code() -> None:
     assert outcome.marks["world: our TCP code"] == 1
 
 
+@pytest.mark.slow
+def test_the_operator_cancels_a_late_change_that_holds_up_the_upgrade() -> None:
+    assert draw(172413).upgrade
+    outcome = play(172413)
+    assert (outcome.verdict, outcome.text) == ("passed", "")
+
+
 def test_a_seed_whose_virtual_time_stands_still_ends_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.swarm.run.CPU_MAX_S", 0.3)
     outcome = play(3)
