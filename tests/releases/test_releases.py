@@ -17,6 +17,9 @@ from tests.releases.stored import FIRST, RELEASES, call, expected, unpack
 CLOCK_SLACK_S = 600
 
 
+WITHOUT_A_FLOOR = (FIRST, "68f5d17", "e46a157", "1c59ec7")
+
+
 @pytest.fixture(params=RELEASES)
 def top(request, tmp_path, monkeypatch):
     monkeypatch.delenv("SHARDKV_TOKEN")
@@ -42,9 +45,10 @@ async def use(kv, wanted):
     for key, version in wanted["deleted"].items():
         assert await kv.put(bytes.fromhex(key), b"later", 0) > (version if wanted["no_version_twice"] else 0)
     version = wanted["keys"][b"often"][1]
-    assert await kv.put(b"often", b"later", version) == version + 1
+    later = await kv.put(b"often", b"later", version)
+    assert later > version + 1 if wanted.get("jumps") else later == version + 1
     await kv.delete(b"often")
-    assert await kv.put(b"often", b"again", 0) > version + 1
+    assert await kv.put(b"often", b"again", 0) > later
 
 
 async def rights(controllers, token):
@@ -72,8 +76,13 @@ def run_and_use(folder, wanted):
         assert json.loads(call("up", "--detach", "--json"))["troubles"] == {}
         trio.run(as_client)
         config = json.loads(call("ctrl", "query", "--json"))
+        changes = wanted["config"]["num"]
+        if wanted.get("jumps"):  # one more change skips to the number that fits the floor
+            changes += 1
+            assert config["num"] > changes
+            wanted["config"]["num"] = config["num"]
         assert {key: config[key] for key in wanted["config"]} == wanted["config"]
-        assert len(call("ctrl", "history", "--json").splitlines()) == config["num"]
+        assert len(call("ctrl", "history", "--json").splitlines()) == changes
         call("ctrl", "move", 1, 3 - config["shards"][1])
         assert {(row["health"], row["repaired"] or None) for row in trio.run(cluster.status)} == {("ok", None)}
     finally:
@@ -92,9 +101,12 @@ def test_a_cluster_that_was_killed_goes_on(top, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.process
 def test_exports_become_a_cluster(top, monkeypatch):
+    """From level 4 on, exports give a floor of versions. So they need no warning, and the next version jumps."""
+    jumps = top.name not in WITHOUT_A_FLOOR
     for file in sorted((top / "exports").iterdir()):
-        assert "will give out again the versions" in restore_peer(file, top / "restored" / file.stem)["warning"]
-    run_and_use(upgraded(top, "restored", monkeypatch), expected(top, "exports"))
+        warning = restore_peer(file, top / "restored" / file.stem)["warning"]
+        assert not warning if jumps else "will give out again the versions" in warning
+    run_and_use(upgraded(top, "restored", monkeypatch), expected(top, "exports") | {"jumps": jumps})
 
 
 @pytest.mark.parametrize("top", [release for release in RELEASES if release != FIRST], indirect=True)
