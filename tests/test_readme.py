@@ -142,7 +142,7 @@ def test_it_leads_from_an_empty_folder_to_the_demo_and_a_passing_test(tmp_path: 
 def test_its_figures_are_those_of_the_pages_that_it_links() -> None:
     section = (ROOT / "README.md").read_text().partition("\nMeasured on ")[2].partition("\n## ")[0]
     claims = section.split("\n* ")[1:]
-    assert len(claims) == 3
+    assert len(claims) == 5
     for claim in claims:
         (link,) = re.findall(r"\]\(([^)#]+)[^)]*\)", claim)
         figures = re.findall(r"\d[\d,.]*\d", re.sub(r"\]\([^)]*\)", "", claim))
