@@ -56,8 +56,9 @@ from shardkv.protocol import (
     encode_command,
     summary_without_source,
 )
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import LEVEL
 from shardkv.replies import (
     OK_FIELDS,
     Reply,
@@ -403,7 +404,7 @@ class Mover:
             return await self._commit(group, step, command)
         command = command._replace(level=self._level)
         reply = await self._commit(group, step, command)
-        if reply.code is not Code.BAD_REQUEST or self._level == FIRST_LEVEL:
+        if reply.code is not Code.BAD_REQUEST or self._level < features.MOVES_NAME_LEVEL:
             return reply
         await self._upgrade(group, command.shard)
         return await self._commit(group, step, command)

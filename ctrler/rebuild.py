@@ -29,8 +29,8 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name
 from shardkv.protocol import Code, ListShards, encode_command
-from shardkv.raftlog.types import OPERATIONS_LEVEL
-from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, reason_of
+from shardkv.raftlog import features
+from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, ok_fields, reason_of
 
 GROUP_S = 10.0
 """How long a group may take to answer."""
@@ -57,13 +57,14 @@ def listed(word: str, numbers: Collection[int]) -> str:
 
 def need_level(level: int, what: str) -> None:
     """Raise `Refused` unless the cluster's level has repairs."""
-    if level < OPERATIONS_LEVEL:
-        raise Refused(f"{what} needs level {OPERATIONS_LEVEL}, and the cluster is at {level}: run `shardkv upgrade`")
+    if level < features.REPAIRS:
+        raise Refused(f"{what} needs level {features.REPAIRS}, and the cluster is at {level}: run `shardkv upgrade`")
 
 
 async def holdings(group: ShardGroup) -> Holdings:
     """What a group has, as of a new entry of its log. Raises `Unavailable`, `Refused`, `CodecError`."""
-    reply = decode_reply(await group.command(encode_command(ListShards()), deadline_s=GROUP_S), 3)
+    command = ListShards()
+    reply = decode_reply(await group.command(encode_command(command), deadline_s=GROUP_S), ok_fields(command))
     if reply.code is not Code.OK:
         raise Refused(f"group {group.gid} does not list its shards: {reason_of(reply)}")
     return holdings_of(reply)

@@ -13,9 +13,6 @@ from typing import Final
 
 from shardkv.raftlog.machine import Operation, plain
 
-AUTHORS_LEVEL: Final = 3
-"""The first level whose entries name who has sent their operations."""
-
 ANYBODY: Final = b""
 """A caller of a cluster without tokens."""
 LEADER: Final = b"self"

@@ -17,6 +17,7 @@ from typing import Any
 
 import cbor2
 
+from shardkv.raftlog import features
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,
@@ -36,7 +37,6 @@ from shardkv.raftlog.types import (
     FIRST_LEVEL,
     LEVEL,
     MAX_ENTRY_BYTES,
-    OPERATIONS_LEVEL,
     Entry,
     EntryKind,
     HardState,
@@ -284,7 +284,7 @@ def pack_membership(membership: Membership) -> list[Any]:
     members = [[list(m) for m in membership.voters], [list(m) for m in membership.learners]]
     if membership.next_id > max(membership.peers, default=-1) + 1:  # the newest member was removed
         return [*members, membership.level, membership.next_id]
-    return members if membership.level == FIRST_LEVEL else [*members, membership.level]
+    return members if membership.level < features.STORED_LEVELS else [*members, membership.level]
 
 
 def unpack_membership(value: Any) -> Membership:
@@ -294,8 +294,9 @@ def unpack_membership(value: Any) -> Membership:
         return tuple(Member(_int(i), _int(n)) for i, n in (array(m, 2) for m in array(items)))
 
     level = _int(value[2]) if len(array(value)) > 2 else FIRST_LEVEL
-    numbered = OPERATIONS_LEVEL <= level <= LEVEL and len(value) == 4
-    voters, learners = array(value, None if level > LEVEL or numbered else 3 if level > FIRST_LEVEL else 2)[:2]
+    numbered = features.MEMBER_CHANGES <= level <= LEVEL and len(value) == 4
+    length = 3 if level >= features.STORED_LEVELS else 2
+    voters, learners = array(value, None if level > LEVEL or numbered else length)[:2]
     try:
         return Membership(members(voters), members(learners), level, _int(value[3]) if numbered else 0)
     except CodecError:

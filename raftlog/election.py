@@ -10,11 +10,12 @@ that it heard one.
 
 from __future__ import annotations
 
+from shardkv.raftlog import features
 from shardkv.raftlog.follower import end_idle
 from shardkv.raftlog.group_clock import VoterTime
 from shardkv.raftlog.messages import RequestVote, VoteReply
 from shardkv.raftlog.state import Candidate, CoreState, Follower, Leader
-from shardkv.raftlog.types import FIRST_LEVEL, PeerId
+from shardkv.raftlog.types import PeerId
 
 
 def campaign(state: CoreState, now: float, *, pre: bool = True, transfer: bool = False) -> bool:
@@ -129,7 +130,7 @@ def on_request_vote(state: CoreState, sender: PeerId, message: RequestVote, now:
     if isinstance(state.role, Candidate):  # it was a pre-candidate
         state.follow(None, now)
     state.reset_election_timer(now)
-    behind = state.log.last < message.last and state.committed_level > FIRST_LEVEL
+    behind = state.log.last < message.last and state.committed_level >= features.VOTES_SAY_BEHIND
     state.promise(sender, VoteReply(state.term, True, False, state.time_ms(), state.guess_ms(), behind))
 
 

@@ -8,10 +8,10 @@ message is old or short. It never removes a committed entry.
 
 from __future__ import annotations
 
-from shardkv.raftlog import rollback
+from shardkv.raftlog import features, rollback
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Envelope, Heartbeat, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.state import INFINITY, Candidate, CoreState, Follower, Leader
-from shardkv.raftlog.types import OPERATIONS_LEVEL, ZERO, Entry, LogId, Membership, Mode, PeerId
+from shardkv.raftlog.types import ZERO, Entry, LogId, Membership, Mode, PeerId
 
 
 def hear(state: CoreState, leader: PeerId, now: float, silence_s: float = 0.0) -> Follower:
@@ -119,7 +119,7 @@ def on_heartbeat(state: CoreState, sender: PeerId, message: Heartbeat, now: floa
     """
     role = hear(state, sender, now, state.config.idle_heartbeat_s if message.idle else 0.0)
     state.keep_from = message.keep_from
-    if message.needed or state.committed_level >= OPERATIONS_LEVEL:
+    if message.needed or state.committed_level >= features.NEEDED_PEERS:
         role.needed = message.needed
     if message.no_lease:
         state.loss.without_lease = (state.term, sender)

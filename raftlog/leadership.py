@@ -16,6 +16,7 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import Any
 
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import dumps, loads, pack_membership, unpack_membership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, SnapshotReply, TransferNow
 from shardkv.raftlog.state import (
@@ -33,8 +34,6 @@ from shardkv.raftlog.state import (
 from shardkv.raftlog.types import (
     MAX_ENTRY_BYTES,
     NO_MAJORITY,
-    OPERATIONS_LEVEL,
-    SPEED_LEVEL,
     Entry,
     EntryKind,
     LogId,
@@ -385,7 +384,7 @@ def broadcast(state: CoreState, leader: Leader, now: float) -> None:
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
     """The commit index in a heartbeat is never beyond what the peer has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
-    no_lease = not state.uses_lease and state.committed_level >= SPEED_LEVEL
+    no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
         needed = _is_needed(state, peer)
         commit = min(state.commit, progress.match)
@@ -395,7 +394,7 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 def _is_needed(state: CoreState, peer: PeerId) -> bool:
     """See `Heartbeat.needed`. A learner may be a voter by the time it gets this, and a change may still be truncated."""
     members = state.membership
-    if len(members.voters) > 2 or members.level < OPERATIONS_LEVEL:
+    if len(members.voters) > 2 or members.level < features.NEEDED_PEERS:
         return False
     return len({peer, *members.voting, *state.committed_membership.voting}) <= 2
 
@@ -631,7 +630,7 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
         return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
-    if membership.level >= OPERATIONS_LEVEL and not membership.is_near(incarnation):
+    if membership.level >= features.MEMBER_CHANGES and not membership.is_near(incarnation):
         return f"incarnation {incarnation} is not near to that of a member"
     if not may_change_membership(state, leader):
         return "the leader or the membership has just changed: try again in a moment"

@@ -3,24 +3,7 @@
 Each entry has a level, and is applied by the rules of that level for ever. The level of a group is a part of its
 `Membership`. So it is in the log, in the log's base and in snapshots, and a new peer learns it with the rest. A leader
 gives each entry the level of the latest membership in its log. To raise the level, it appends the same members with a
-higher one.
-
-    level  since  format of the disk  what is different
-    1      0.1.0  2
-    2      0.2.0  3                   sessions keep a number for the reason of a refusal (`shardkv.machine.reasons`);
-                                      the long replies of a scope are limited (`shardkv.raftlog.sessions`);
-                                      a vote says if its peer is behind (`shardkv.raftlog.election`);
-                                      a repeated freeze replies with the present time (`shardkv.machine.group_machine`);
-                                      commands that move a shard name their level (`shardkv.protocol`)
-    3      0.3.0  4                   an operation in the log names who has sent it (`shardkv.raftlog.authors`)
-    4      0.4.0  5                   a shard may have a floor of versions (`shardkv.protocol.with_floor`, `RaiseFloor`);
-                                      transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.protocol`);
-                                      members come and go; a membership may name the next number
-                                      (`shardkv.raftlog.member_rules`);
-                                      a heartbeat says if its group is one of two (`shardkv.raftlog.rollback`);
-                                      controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)
-    5      0.5.0  6                   a heartbeat says if its leader uses no lease, and peers tell each other when they
-                                      have lost such a leader (`shardkv.raftlog.failover`)
+higher one. `shardkv.raftlog.features` says what each level has added.
 
 **The rule**: at level N a peer stores and sends nothing that the first program of level N cannot read, and applies
 everything as that program does. So a new command, a new stored field and a new result each need a new level.

@@ -22,11 +22,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from shardkv.raftlog import leadership
+from shardkv.raftlog import features, leadership
 from shardkv.raftlog.state import CoreState, Leader, Progress
 from shardkv.raftlog.types import (
     MAX_VOTERS,
-    OPERATIONS_LEVEL,
     LogId,
     Member,
     Membership,
@@ -34,7 +33,7 @@ from shardkv.raftlog.types import (
     ReplacementRefused,
 )
 
-NEEDS_UPGRADE = f"a group changes its members from level {OPERATIONS_LEVEL} on: run `shardkv upgrade` first"
+NEEDS_UPGRADE = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
 NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
 
 
@@ -50,7 +49,7 @@ def needed_incarnation(state: CoreState, peer: PeerId) -> int | None:
 def is_stranger(state: CoreState, first: Membership, peer: PeerId, incarnation: int) -> bool:
     """The peer belongs to another group of this name. `first` counts until this peer has a log."""
     agreed = state.committed_membership if state.committed_membership.voters else first
-    if agreed.level < OPERATIONS_LEVEL and peer in agreed.peers:
+    if agreed.level < features.MEMBER_CHANGES and peer in agreed.peers:
         return False
     return not agreed.is_near(incarnation)
 
@@ -86,7 +85,7 @@ def add_learner(state: CoreState, leader: Leader, new: Member, time_ms: int, now
 
 
 def _against_adding(members: Membership, new: Member) -> str:
-    if members.level < OPERATIONS_LEVEL:
+    if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
     if members.learners == (new,):
         return ""
@@ -105,7 +104,7 @@ def promote(state: CoreState, leader: Leader, now: float) -> None:
     """Make a learner that has caught up a voter. The leader has a majority and hears the learner, so it has a majority
     afterwards too."""
     members = state.membership
-    if not members.learners or members.level < OPERATIONS_LEVEL:
+    if not members.learners or members.level < features.MEMBER_CHANGES:
         return
     new, *others = members.learners
     ready = _has_caught_up(state, leader.progress[new.id], now) and len(members.voters) < MAX_VOTERS
@@ -132,7 +131,7 @@ def _has_caught_up(state: CoreState, progress: Progress, now: float) -> bool:
 
 def against_removing(members: Membership, peer: PeerId) -> str:
     """Why this peer cannot be removed, whoever runs; "" if it can."""
-    if members.level < OPERATIONS_LEVEL:
+    if members.level < features.MEMBER_CHANGES:
         return NEEDS_UPGRADE
     if peer >= members.next_id:
         return f"this group has never had a peer {peer}"

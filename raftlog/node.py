@@ -24,7 +24,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.raftlog.authors import AUTHORS_LEVEL, own
+from shardkv.raftlog import features
+from shardkv.raftlog.authors import own
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, ALWAYS, WITH_A_COMMIT, GroupClock, Slack
 from shardkv.raftlog.integrity import NodeComparison
@@ -662,7 +663,7 @@ class Node:
 
     def _entry_data(self, operations: list[Operation]) -> bytes:
         """The data of an entry that is proposed now. The level may have changed since the operations were submitted."""
-        if self.core.state.membership.level < AUTHORS_LEVEL:
+        if self.core.state.membership.level < features.AUTHORS:
             operations = [Operation(*operation) for operation in operations]  # without their tokens
         return encode_operations(operations)
 

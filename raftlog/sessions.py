@@ -57,8 +57,9 @@ from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
+from shardkv.raftlog import features
 from shardkv.raftlog.machine import AppliedAt, Operation, SessionRefusal, StateMachine
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u64
 
@@ -282,7 +283,7 @@ class Sessions:
                 self._count_long(scope, -_drop_reply(txn, key, seq, counted))
             self._counters[scope] = counted
             self._changed[key] = row
-            if len(reply) > INLINE_BYTES and at.level > FIRST_LEVEL:
+            if len(reply) > INLINE_BYTES and at.level >= features.LIMITED_REPLIES:
                 self._limit_long_replies(scope, counted)
             if not machine.settles_late:
                 self.settle()

@@ -30,6 +30,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
     MAX_INT,
     CodecError,
@@ -50,7 +51,7 @@ from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
-from shardkv.store.stamp import PLAIN_VERSION, TooNew, owner_of, raise_stamp
+from shardkv.store.stamp import FORMAT_VERSION, PLAIN_VERSION, TooNew, owner_of, raise_stamp
 
 T = TypeVar("T")
 
@@ -95,6 +96,9 @@ def format_of(level: int) -> int:
     return PLAIN_VERSION + level - FIRST_LEVEL
 
 
+assert format_of(LEVEL) == FORMAT_VERSION, "raise both together, or a peer refuses the directory that it has made"
+
+
 def level_of(version: int) -> int:
     """The inverse of `format_of`. Older formats have the first level."""
     return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
@@ -102,7 +106,7 @@ def level_of(version: int) -> int:
 
 def mark_level(txn: WriteTxn, level: int) -> None:
     """This transaction stores something of this level: keep programs out that do not offer it."""
-    if level > FIRST_LEVEL:
+    if level >= features.STORED_LEVELS:
         raise_stamp(txn, format_of(level))
 
 

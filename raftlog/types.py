@@ -50,14 +50,8 @@ class EntryKind(IntEnum):
 FIRST_LEVEL = 1
 """The level of version 0.1.0."""
 
-OPERATIONS_LEVEL = 4
-"""From this level on, groups change their members, and shards and controllers can be restored."""
-
 NEAR = 1 << 31
-"""From `OPERATIONS_LEVEL` on, the incarnations that descend from one peer's are closer to it than this."""
-
-SPEED_LEVEL = 5
-"""From this level on, a leader says whether it uses a lease."""
+"""From `features.MEMBER_CHANGES` on, the incarnations that descend from one peer's are closer to it than this."""
 
 LEVEL = 5
 """The highest level that this program offers. New clusters begin with it (see `shardkv.raftlog.levels`)."""

@@ -1,7 +1,8 @@
 """The requests and replies of a group's peers, and the commands in its log: their numbers, limits and encoding.
 
 docs/protocol.md has the arguments and replies of each method and command, and the order of the commands that move a shard.
-`shardkv.replies` makes typed values of replies.
+Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and levels come from
+there. `shardkv.replies` makes typed values of replies.
 
 **The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
 level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES
@@ -11,13 +12,15 @@ and TICK: its callers must be able to do without.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
+from operator import call
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES, OPERATIONS_LEVEL
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
 # --- requests --------------------------------------------------------------------------------------------------------
 
@@ -171,7 +174,7 @@ def checked_num(value: Any) -> int:
 
 def checked_level(value: Any) -> int:
     """Return `value` if it can be a level that a group is raised to, in this program or a later one."""
-    return checked_int(value, FIRST_LEVEL + 1, 1 << 16, "a level")
+    return checked_int(value, features.STORED_LEVELS, 1 << 16, "a level")
 
 
 def checked_position(value: Any) -> bytes:
@@ -366,7 +369,7 @@ earlier. No time is later than that of a key that does not expire."""
 class ExpireIfStep(NamedTuple):
     """Let a key expire after `ttl_ms`, if it exists and all conditions in `only` hold. If that time has come, remove the
     key. `at_ms` is the same moment as a time of day. It is taken instead if the group's time agrees (`CLOCK_GAP_MS`). A
-    `value` is stored first. Since level 4."""
+    `value` is stored first."""
 
     key: bytes
     ttl_ms: int
@@ -376,7 +379,7 @@ class ExpireIfStep(NamedTuple):
 
 
 class ExpiryStep(NamedTuple):
-    """Read when a key expires, in the group's time; 0 if it does not, or is missing. Since level 4."""
+    """Read when a key expires, in the group's time; 0 if it does not, or is missing."""
 
     key: bytes
 
@@ -411,13 +414,6 @@ def keys_of(parts: Iterable[Check | Step]) -> Iterator[bytes]:
             yield from keys_of((*part.checks, *part.steps, *part.otherwise))
         else:
             yield part.key
-
-
-def level_of(step: Step) -> int:
-    """The first level that has this step, or all steps of this transaction."""
-    if isinstance(step, Transact):
-        return max(map(level_of, (*step.steps, *step.otherwise)), default=FIRST_LEVEL)
-    return OPERATIONS_LEVEL if isinstance(step, ExpireIfStep | ExpiryStep) else FIRST_LEVEL
 
 
 class Expire(NamedTuple):
@@ -476,14 +472,14 @@ class Revoke(NamedTuple):
 
 class RaiseFloor(NamedTuple):
     """Give all shards that this group serves or has frozen at least this floor (`with_floor`). They keep their sessions.
-    With a `shard`, only that one. It needs level 4."""
+    With a `shard`, only that one."""
 
     floor: int
     shard: int | None = None
 
 
 class ListShards(NamedTuple):
-    """Change nothing, and reply with the group's epoch and the records of its shards. It needs level 4."""
+    """Change nothing, and reply with the group's epoch and the records of its shards."""
 
 
 KeyCommand = Put | Delete | Transact
@@ -494,8 +490,246 @@ Handover = Freeze | InstallChunk | Install
 
 Command = KeyCommand | Expire | Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke | RaiseFloor | ListShards
 
-MAX_EPOCH = (1 << 63) - 1
+# --- the table of commands and steps ---------------------------------------------------------------------------------
+
+
+class Sender(Enum):
+    """Who proposes a command."""
+
+    CLIENTS = auto()
+    LEADER = auto()
+    CONTROLLERS = auto()
+
+
+Field = Callable[[Any], Any]
+"""Checks one decoded item, and returns the field. Raises `CodecError`."""
+
+
+def _always(result: Any) -> bool:
+    return True
+
+
+def _never(result: Any) -> bool:
+    return False
+
+
+class Kind(NamedTuple):
+    """A command or a step, which is encoded as `[code, field ...]`."""
+
+    cls: type[Any]
+    code: int
+    fields: tuple[Field, ...]
+    sender: Sender = Sender.CLIENTS
+    since: int = FIRST_LEVEL
+    """The first level that has it (`shardkv.raftlog.features`)."""
+    together: Callable[..., None] | None = None
+    """Checks what the items must be together, before each is checked."""
+    grows: Callable[[Any], bool] = _always
+    """Whether this one needs room on the disk. If not, it is accepted while disks are short of space."""
+    light: bool = False
+    """Of a command: it takes little time, whatever its fields are."""
+    ok_fields: int = 1
+    """Of a command: how many fields its OK reply has."""
+    result: type[Any] = int
+    """Of a step: the type of its result."""
+    writes: Callable[[Any], bool] = _always
+    """Of a step: whether it has written, by its result."""
+
+
+def _number(least: int, most: int, what: str) -> Field:
+    return lambda value: checked_int(value, least, most, what)
+
+
+def _or_null(field: Field) -> Field:
+    return lambda value: None if value is None else field(value)
+
+
+def _each(field: Field) -> Field:
+    return lambda values: tuple(map(field, values))
+
+
+def _ttl(least: int) -> Field:
+    return _number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
+
+
+def _chunk(value: Any) -> bytes:
+    return _bytes(value, MAX_ENTRIES_BYTES, "a chunk")
+
+
+def _check(value: Any) -> Check:
+    key, version, wanted = array(value, 3)
+    return Check(checked_key(key), _version(version), None if wanted is None else checked_value(wanted))
+
+
+def _step(value: Any) -> Step:
+    code, *items = array(value) or [None]
+    kind = _STEP_CODES.get(code) if type(code) is int else None
+    if kind is None or len(kind.fields) != len(items):
+        raise CodecError(f"not a step of a transaction: {shown(value)}")
+    step: Step = _made(kind, items)
+    return step
+
+
+def _simple_step(value: Any) -> Step:
+    if array(value)[:1] == [STEPS[Transact].code]:
+        raise CodecError("a transaction inside of another one has only simple steps")
+    return _step(value)
+
+
+def _not_too_many(checks: Any, steps: Any, otherwise: Any) -> None:
+    if not 0 < len(array(checks)) + len(array(steps)) + len(array(otherwise)) <= MAX_STEPS:
+        raise TooLarge(f"a transaction must have 1..{MAX_STEPS} checks and steps")
+
+
+def _no_early_floor(shard: Any, num: Any, summary: Any, level: int) -> None:
+    if level < features.FLOORS:
+        array(summary, 11)
+
+
+def _a_step_grows(command: Transact) -> bool:
+    return any(STEPS[type(step)].grows(step) for step in (*command.steps, *command.otherwise))
+
+
+def _table(*kinds: Kind) -> dict[type, Kind]:
+    assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
+    assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
+    return {kind.cls: kind for kind in kinds}
+
+
+_INT64_MAX = (1 << 63) - 1
+_SHARD_AND_NUM = (checked_shard, checked_num)
+_CONTROLLERS = Sender.CONTROLLERS
+
+COMMANDS = _table(
+    Kind(Put, Tag.PUT, (checked_key, checked_value, _version), light=True),
+    Kind(Delete, Tag.DELETE, (checked_key, _version), grows=_never, light=True),
+    Kind(
+        Transact,
+        Tag.TRANSACT,
+        (_each(_check), _each(_step), _each(_step)),
+        together=_not_too_many,
+        grows=_a_step_grows,
+    ),
+    Kind(Expire, Tag.EXPIRE, (), Sender.LEADER, grows=_never),
+    Kind(
+        Freeze,
+        Tag.FREEZE,
+        (*_SHARD_AND_NUM, _number(0, MAX_GID, "a group"), checked_addresses, int),
+        _CONTROLLERS,
+        grows=_never,
+    ),
+    Kind(InstallChunk, Tag.INSTALL_CHUNK, (*_SHARD_AND_NUM, checked_position, _chunk, int), _CONTROLLERS),
+    Kind(
+        Install,
+        Tag.INSTALL,
+        (*_SHARD_AND_NUM, unpack_summary, int),
+        _CONTROLLERS,
+        together=_no_early_floor,
+        grows=_never,
+        ok_fields=0,
+    ),
+    Kind(DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(Keep, Tag.KEEP, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(Revoke, Tag.REVOKE, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
+    Kind(
+        RaiseFloor,
+        Tag.RAISE_FLOOR,
+        (_number(1, first_count(MAX_NUM), "a floor"), _or_null(checked_shard)),
+        _CONTROLLERS,
+        since=features.FLOORS,
+        grows=_never,
+        ok_fields=0,
+    ),
+    Kind(ListShards, Tag.LIST_SHARDS, (), _CONTROLLERS, since=features.REPAIRS, grows=_never, ok_fields=3),
+)
+"""All commands, by their class. IN_EPOCH is none: it contains one (`in_epoch`)."""
+
+STEPS = _table(
+    Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
+    Kind(SetStep, 2, (checked_key, checked_value, _or_null(_ttl(KEEP_TTL)))),
+    Kind(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
+    Kind(AddStep, 4, (checked_key, _number(-1 - _INT64_MAX, _INT64_MAX, "an amount"))),
+    Kind(AppendStep, 5, (checked_key, checked_value)),
+    Kind(ExpireStep, 6, (checked_key, _or_null(_ttl(0))), grows=_never, result=bool, writes=bool),
+    Kind(
+        Transact,
+        7,
+        (_each(_check), _each(_simple_step), _each(_simple_step)),
+        together=_not_too_many,
+        grows=_a_step_grows,
+        result=list,
+        writes=_never,  # its steps do
+    ),
+    Kind(
+        ExpireIfStep,
+        25,
+        (
+            checked_key,
+            _ttl(0),
+            _or_null(_number(0, _INT64_MAX, "a time of day, in ms,")),
+            _number(0, 15, "the conditions of an expiry"),
+            _or_null(checked_value),
+        ),
+        since=features.EXPIRY_STEPS,
+        grows=lambda step: step.value is not None,
+        writes=bool,
+    ),
+    Kind(ExpiryStep, 26, (checked_key,), since=features.EXPIRY_STEPS, writes=_never),
+)
+"""All steps of transactions, by their class."""
+
+_TAGS = {int(kind.code): kind for kind in COMMANDS.values()}
+_STEP_CODES = {kind.code: kind for kind in STEPS.values()}
+
+
+def level_of(command: Command) -> int:
+    """The first level that has this command, and all its steps."""
+    return _level_of_steps(command) if type(command) is Transact else COMMANDS[type(command)].since
+
+
+def _level_of_steps(command: Transact) -> int:
+    level = FIRST_LEVEL
+    for step in (*command.steps, *command.otherwise):
+        level = max(level, _level_of_steps(step) if type(step) is Transact else STEPS[type(step)].since)
+    return level
+
+
+def prefixes(which: Callable[[Kind], bool]) -> tuple[bytes, ...]:
+    """How some commands begin when they are encoded without an epoch. So they can be told from others without decoding."""
+    found = []
+    for kind in filter(which, COMMANDS.values()):
+        count = len(kind.fields)
+        for fields in (count, count - 1) if issubclass(kind.cls, Handover) else (count,):  # at first without a level
+            found.append(bytes((0x81 + fields,)) + dumps(int(kind.code)))
+    return tuple(found)
+
+
+_OF_CLIENTS = prefixes(lambda kind: kind.sender is Sender.CLIENTS)
+_NEVER_GROW = prefixes(lambda kind: kind.grows is _never)
+_MAY_GROW = prefixes(lambda kind: kind.grows not in (_never, _always))
+
+
+def moves_shards(data: bytes) -> bool:
+    """Whether this is an encoded command that clients may not send."""
+    return not data.startswith(_OF_CLIENTS)
+
+
+def grows(data: bytes) -> bool:
+    """Whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
+    if not data.startswith(_MAY_GROW):
+        return not split_epoch(data)[1].startswith(_NEVER_GROW)
+    try:
+        command = decode_command(data)
+    except CodecError:
+        return False
+    return COMMANDS[type(command)].grows(command)
+
+
+# --- encoding and decoding -------------------------------------------------------------------------------------------
+
+MAX_EPOCH = _INT64_MAX
 _IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
+_PUT = prefixes(lambda kind: kind.cls is Put)[0]
 
 
 def in_epoch(epoch: int, command: bytes) -> bytes:
@@ -514,14 +748,15 @@ def split_epoch(data: bytes) -> tuple[int, bytes]:
 
 def encode_command(command: Command) -> bytes:
     """The command as bytes. Limits are checked when it is decoded."""
+    tag = int(COMMANDS[type(command)].code)
     if isinstance(command, Transact):
-        return dumps_plain([int(Tag.TRANSACT), *_parts(command)])
+        return dumps_plain([tag, *_parts(command)])
     if isinstance(command, (Put, Delete)):
-        return dumps_plain([_TAGS[type(command)], *command])
+        return dumps_plain([tag, *command])
     fields: tuple[Any, ...] = command
-    if isinstance(command, Handover) and command.level == FIRST_LEVEL:
+    if isinstance(command, Handover) and command.level < features.MOVES_NAME_LEVEL:
         fields = fields[:-1]
-    return dumps_plain([_TAGS[type(command)], *map(_packed, fields)])
+    return dumps_plain([tag, *map(_packed, fields)])
 
 
 def _packed(field: Any) -> Any:
@@ -534,7 +769,7 @@ def _parts(command: Transact) -> list[list[Any]]:
     return [
         [list(check) for check in command.checks],
         *(
-            [[_STEP_CODES[type(step)], *(_parts(step) if isinstance(step, Transact) else step)] for step in steps]
+            [[STEPS[type(step)].code, *(_parts(step) if isinstance(step, Transact) else step)] for step in steps]
             for steps in (command.steps, command.otherwise)
         ),
     ]
@@ -547,7 +782,7 @@ def decode_command(data: bytes) -> Command:
 
 def _decoded(epoch: int, data: bytes, length: int) -> Command:
     command = _build(array(loads(data, COMMAND_ITEMS)))
-    if length != len(data) and (isinstance(command, KeyCommand | Expire) or not 0 < epoch <= MAX_EPOCH):
+    if length != len(data) and (COMMANDS[type(command)].sender is not _CONTROLLERS or not 0 < epoch <= MAX_EPOCH):
         raise CodecError(f"only a command of the controllers has an epoch, in 1..{MAX_EPOCH}")
     return command
 
@@ -556,9 +791,7 @@ def _plain_put(data: bytes) -> Put | None:
     """The command, if it is a put for any version, as nearly all are. This takes a quarter of the usual time. Everything
     else gives None."""
     last = len(data) - 1
-    if (
-        data[:2] != b"\x84\x01" or last < 4 or data[last] != 0xF6
-    ):  # an array of 4 that begins with 1, and ends with null
+    if data[:2] != _PUT or last < 4 or data[last] != 0xF6:  # the version is null
         return None
     head = data[2]
     begin, end = (3, head - 0x3D) if 0x40 <= head < 0x58 else _bytes_at(data, 2)
@@ -583,138 +816,25 @@ def _bytes_at(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _build(items: list[Any]) -> Command:
-    tag = items[0] if items else None
-    if type(tag) is not int or tag not in _COMMANDS:
+    tag, *fields = items or [None]
+    kind = _TAGS.get(tag) if type(tag) is int else None
+    if kind is None:
         raise CodecError(f"unknown command {shown(tag)}")
-    kind, build = _COMMANDS[tag]
-    if kind in (Freeze, InstallChunk, Install):
-        items = [*items, FIRST_LEVEL] if len(items) == len(kind._fields) else [*items[:-1], checked_level(items[-1])]
-    if len(items) != len(kind._fields) + 1:
-        raise CodecError(f"command {tag} with {len(items) - 1} fields, not {len(kind._fields)}")
-    return build(*items[1:])
+    if issubclass(kind.cls, Handover):  # the last field is the level, which the first level leaves out
+        if len(fields) == len(kind.fields) - 1:
+            fields.append(FIRST_LEVEL)
+        else:
+            checked_level(items[-1])
+    if len(fields) != len(kind.fields):
+        raise CodecError(f"command {tag} with {len(fields)} fields, not {len(kind.fields)}")
+    command: Command = _made(kind, fields)
+    return command
 
 
-def _put(key: Any, value: Any, version: Any) -> Put:
-    return Put(checked_key(key), checked_value(value), _version(version))
-
-
-def _delete(key: Any, version: Any) -> Delete:
-    return Delete(checked_key(key), _version(version))
-
-
-def _ttl(value: Any, least: int) -> int | None:
-    return None if value is None else checked_int(value, least, MAX_TTL_MS, "a time until a key expires, in ms,")
-
-
-def _check(value: Any) -> Check:
-    key, version, wanted = array(value, 3)
-    return Check(checked_key(key), _version(version), None if wanted is None else checked_value(wanted))
-
-
-def _expire_if(key: Any, ttl: Any, at: Any, only: Any, value: Any) -> ExpireIfStep:
-    return ExpireIfStep(
-        checked_key(key),
-        checked_int(ttl, 0, MAX_TTL_MS, "a time until a key expires, in ms,"),
-        None if at is None else checked_int(at, 0, (1 << 63) - 1, "a time of day, in ms,"),
-        checked_int(only, 0, 15, "the conditions of an expiry"),
-        None if value is None else checked_value(value),
-    )
-
-
-_NESTED = 7
-_STEPS: dict[int, Callable[..., Step]] = {
-    1: lambda key: GetStep(checked_key(key)),
-    2: lambda key, value, ttl: SetStep(checked_key(key), checked_value(value), _ttl(ttl, KEEP_TTL)),
-    3: lambda key: DeleteStep(checked_key(key)),
-    4: lambda key, amount: AddStep(checked_key(key), checked_int(amount, -(1 << 63), (1 << 63) - 1, "an amount")),
-    5: lambda key, value: AppendStep(checked_key(key), checked_value(value)),
-    6: lambda key, ttl: ExpireStep(checked_key(key), _ttl(ttl, 0)),
-    _NESTED: lambda checks, steps, otherwise: _transact(checks, steps, otherwise, _simple_step),
-    25: _expire_if,
-    26: lambda key: ExpiryStep(checked_key(key)),
-}
-_STEP_CODES: dict[type, int] = {
-    GetStep: 1,
-    SetStep: 2,
-    DeleteStep: 3,
-    AddStep: 4,
-    AppendStep: 5,
-    ExpireStep: 6,
-    Transact: _NESTED,
-    ExpireIfStep: 25,
-    ExpiryStep: 26,
-}
-_STEP_FIELDS = {1: 1, 2: 3, 3: 1, 4: 2, 5: 2, 6: 2, _NESTED: 3, 25: 5, 26: 1}
-
-
-def _step(value: Any) -> Step:
-    code, *fields = array(value) or [None]
-    if type(code) is not int or _STEP_FIELDS.get(code) != len(fields):
-        raise CodecError(f"not a step of a transaction: {shown(value)}")
-    return _STEPS[code](*fields)
-
-
-def _simple_step(value: Any) -> Step:
-    if array(value)[:1] == [_NESTED]:
-        raise CodecError("a transaction inside of another one has only simple steps")
-    return _step(value)
-
-
-def _transact(checks: Any, steps: Any, otherwise: Any, step: Callable[[Any], Step] = _step) -> Transact:
-    if not 0 < len(array(checks)) + len(array(steps)) + len(array(otherwise)) <= MAX_STEPS:
-        raise TooLarge(f"a transaction must have 1..{MAX_STEPS} checks and steps")
-    return Transact(tuple(map(_check, checks)), tuple(map(step, steps)), tuple(map(step, otherwise)))
-
-
-def _freeze(shard: Any, num: Any, gid: Any, addresses: Any, level: int) -> Freeze:
-    target = checked_int(gid, 0, MAX_GID, "a group")
-    return Freeze(checked_shard(shard), checked_num(num), target, checked_addresses(addresses), level)
-
-
-def _install_chunk(shard: Any, num: Any, after: Any, entries: Any, level: int) -> InstallChunk:
-    chunk = _bytes(entries, MAX_ENTRIES_BYTES, "a chunk")
-    return InstallChunk(checked_shard(shard), checked_num(num), checked_position(after), chunk, level)
-
-
-def _install(shard: Any, num: Any, summary: Any, level: int) -> Install:
-    if level < OPERATIONS_LEVEL:
-        array(summary, 11)
-    return Install(checked_shard(shard), checked_num(num), unpack_summary(summary), level)
-
-
-def _delete_shard(shard: Any, num: Any) -> DeleteShard:
-    return DeleteShard(checked_shard(shard), checked_num(num))
-
-
-def _keep(shard: Any, num: Any) -> Keep:
-    return Keep(checked_shard(shard), checked_num(num))
-
-
-def _revoke(shard: Any, num: Any) -> Revoke:
-    return Revoke(checked_shard(shard), checked_num(num))
-
-
-def _raise_floor(floor: Any, shard: Any) -> RaiseFloor:
-    only = None if shard is None else checked_shard(shard)
-    return RaiseFloor(checked_int(floor, 1, first_count(MAX_NUM), "a floor"), only)
-
-
-_COMMANDS: dict[int, tuple[type[Command], Callable[..., Command]]] = {
-    Tag.PUT: (Put, _put),
-    Tag.DELETE: (Delete, _delete),
-    Tag.TRANSACT: (Transact, _transact),
-    Tag.EXPIRE: (Expire, Expire),
-    Tag.FREEZE: (Freeze, _freeze),
-    Tag.INSTALL_CHUNK: (InstallChunk, _install_chunk),
-    Tag.INSTALL: (Install, _install),
-    Tag.DELETE_SHARD: (DeleteShard, _delete_shard),
-    Tag.KEEP: (Keep, _keep),
-    Tag.REVOKE: (Revoke, _revoke),
-    Tag.RAISE_FLOOR: (RaiseFloor, _raise_floor),
-    Tag.LIST_SHARDS: (ListShards, ListShards),
-}
-"""For each tag, the class and the function that checks the fields and makes the command."""
-_TAGS = {kind: int(tag) for tag, (kind, _) in _COMMANDS.items()}
+def _made(kind: Kind, items: list[Any]) -> Any:
+    if kind.together is not None:
+        kind.together(*items)
+    return tuple.__new__(kind.cls, map(call, kind.fields, items))
 
 
 def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
@@ -814,11 +934,6 @@ ERROR_FIELDS: dict[Code, int] = {
 
 WOULD_HAVE = " would have "
 """In the text of TOO_LARGE if a step would make a value too long. Logs and sessions have these words, so they stay."""
-
-
-def moves_shards(data: bytes) -> bool:
-    """Whether this is an encoded command that clients may not send: neither a put, a delete nor a transaction."""
-    return data[:2] not in (b"\x84\x01", b"\x83\x02", b"\x84\x03")
 
 
 def error(code: Code, *fields: Any) -> list[Any]:

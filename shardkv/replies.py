@@ -16,18 +16,14 @@ from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NUM
 from shardkv.protocol import (
+    COMMANDS,
     ERROR_FIELDS,
     MAX_REASON_CHARS,
+    STEPS,
     Code,
     Command,
-    DeleteShard,
-    ExpireStep,
     GetStep,
-    Install,
-    Keep,
     Method,
-    RaiseFloor,
-    Revoke,
     Step,
     Summary,
     Transact,
@@ -102,7 +98,7 @@ OK_FIELDS: dict[Method, int] = {
 
 def ok_fields(command: Command) -> int:
     """How many fields the OK reply to a command has."""
-    return 0 if isinstance(command, Install | DeleteShard | Keep | Revoke | RaiseFloor) else 1
+    return COMMANDS[type(command)].ok_fields
 
 
 def number_of(reply: Reply) -> int:
@@ -327,9 +323,10 @@ def _result(step: Step, value: Any) -> StepResult:
         return KeyRead(checked_value(data), _integer(version, "a version"), _ttl_ms(ttl_ms))
     if isinstance(step, Transact):
         return _outcome(step, value)
-    if isinstance(step, ExpireStep):
-        return _flag(value, "whether a key exists")
-    return _integer(value, "the result of a step")
+    if type(value) is not (wanted := STEPS[type(step)].result):
+        raise CodecError(f"the result of this step must be {wanted.__name__}, not {shown(value)}")
+    result: StepResult = value
+    return result
 
 
 def as_read(result: StepResult) -> KeyRead | None:

@@ -23,10 +23,8 @@ import shardkv
 from pathlib import Path
 from typing import get_args
 from shardkv import protocol
-from shardkv.machine import versioned
 assert Path(shardkv.__file__).is_relative_to(Path.cwd())
-assert len(protocol.Tag) == len(protocol.Tag.__members__), "two commands have one tag"
-assert set(get_args(protocol.KeyCommand)) == set(versioned.APPLY), "KeyCommand has lost a command"
+assert set(get_args(protocol.Step)) == set(protocol.STEPS), "Step and STEPS differ"
 """
 
 USE = """
@@ -40,18 +38,12 @@ from shardkv.tools.swarm import faults
 async def main():
     async with ProcessCluster(Path("data"), ctrl_peers=1, groups=1, replicas=1) as cluster, cluster.client() as kv:
         version = await kv.put("k", b"1")
-        assert await kv.touch("k") == version + 1
-        assert await kv.get("k") == (b"1", version + 1)
-        assert (await kv.txn(txn.add("k", 2))).results == [3]
-        try:
-            await kv.touch("missing")
-        except shardkv.NoKey:
-            await cluster.stop("server-1-0")
-        else:
-            raise AssertionError("a missing key was touched")
+        assert (await kv.txn(txn.prepend("k", b"23"), txn.add("k", 2))).results == [3, 233]
+        assert await kv.get("k") == (b"233", version + 1)
+        await cluster.stop("server-1-0")
 
 trio.run(main)
-for line, word in (("log", "touch"), ("history k", "touch"), ("votes", "vote for peer 0")):
+for line, word in (("log", "prepend"), ("history k", "prepend"), ("votes", "vote for peer 0")):
     verb, *more = line.split()
     done = CliRunner().invoke(cli, ["inspect", verb, "data/server-1-0", *more], catch_exceptions=False)
     assert done.exit_code == 0 and word in done.output, done.output
@@ -79,9 +71,11 @@ def changed(text: str, statement: str) -> str:
             lines.insert(named(name).end_lineno - 1, statement.partition("  # ")[0] + ",")
         case ["after", name]:
             lines.insert(named(name).end_lineno, statement)
-        case ["instead", "of", "the", "old", "one"]:
-            old = named(re.search(r"\w+(?=\(| =)", statement)[0])
-            lines[old.lineno - 1 : old.end_lineno] = [statement]
+        case ["a", "new", "type", "in", name]:
+            lines[named(name).end_lineno - 1] += f" | {statement.partition('  # ')[0]}"
+        case ["a", "new", "case", "in", name]:
+            (method,) = (node for node in ast.walk(ast.parse(text)) if getattr(node, "name", "") == name)
+            lines.insert(method.end_lineno, indent(statement.partition("\n")[2], "        "))
         case _:
             raise AssertionError(f"where is {comment!r}?")
     return "\n".join([*lines, ""])
@@ -116,7 +110,10 @@ def test_the_first_changes_work_and_break_nothing(tmp_path: Path) -> None:
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("right", "wrong", "said"),
-    [("TOUCH = 15", "TOUCH = 3", "two commands have one tag"), (" | Transact", "", "KeyCommand has lost a command")],
+    [
+        ("Step, 15,", "Step, 3,", "two rows have one code"),
+        ("PrependStep  # a new type", "GetStep  # a new type", "Step and STEPS differ"),
+    ],
 )
-def test_a_first_change_that_displaces_a_command_is_found(right: str, wrong: str, said: str, tmp_path: Path) -> None:
+def test_a_first_change_that_does_not_fit_the_table_is_found(right: str, wrong: str, said: str, tmp_path: Path) -> None:
     assert f"AssertionError: {said}" in follow(PAGE.replace(right, wrong), tmp_path, NOTHING_LOST).stderr

@@ -55,7 +55,7 @@ PURE_MODULES: dict[str, frozenset[str]] = {
             *("shardkv.raftlog.state", "shardkv.raftlog.election", "shardkv.raftlog.follower"),
             *("shardkv.raftlog.rollback", "shardkv.raftlog.member_rules", "shardkv.raftlog.failover"),
             *("shardkv.raftlog.leadership", "shardkv.raftlog.core", "shardkv.raftlog.invariants"),
-            "shardkv.raftlog.group_clock",
+            *("shardkv.raftlog.group_clock", "shardkv.raftlog.features"),
         ),
         frozenset(),
     ),
@@ -383,6 +383,19 @@ def nothing_is_unpickled_or_evaluated(tree: Tree) -> list[str]:
     return wrong
 
 
+def levels_are_compared_with_features(tree: Tree) -> list[str]:
+    """Not with a number, and with `FIRST_LEVEL` only as the lower end of a range."""
+    wrong = []
+    for source in tree.houses:
+        for node in source.nodes:
+            if isinstance(node, ast.Compare) and len(node.ops) == 1:
+                sides = [ast.unparse(side) for side in (node.left, *node.comparators)]
+                is_level = any(re.search(r"level(\.committed\(\)|\(\))?$", side) for side in sides)
+                if "FIRST_LEVEL" in sides or (is_level and any(side.isdigit() for side in sides)):
+                    wrong.append(source.found(node.lineno, "compare a level with a name of raftlog/features.py"))
+    return wrong
+
+
 def exceptions_are_named(tree: Tree) -> list[str]:
     """A catch of everything needs its reason on its line: `# tidy: the reason`."""
     wrong = []
@@ -537,6 +550,7 @@ RULES: tuple[Rule, ...] = (
     folders_are_packages,
     top_level_is_known,
     nothing_is_unpickled_or_evaluated,
+    levels_are_compared_with_features,
     exceptions_are_named,
     no_sleep_in_tests,
     files_and_functions_are_short,

@@ -65,11 +65,10 @@ from shardkv.protocol import (
     first_count,
     pack_summary,
 )
-from shardkv.raftlog import sessions
+from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.machine import mypyc_attr
 from shardkv.raftlog.sessions import BadSession, decode_session
-from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 
@@ -195,7 +194,7 @@ class GroupMachine(VersionedMachine):
                         state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
                     )
                     self.put_record(txn, shard, record)
-                elif command.level > FIRST_LEVEL:  # the reply to a repeat has the present time, and nothing changes
+                elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
                     record = _as_of(record, now_ms)
                 return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
             case InstallChunk():

@@ -20,17 +20,14 @@ from shardkv.machine import reasons, versioned
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
+    COMMANDS,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
     Code,
     Command,
-    Delete,
     DeleteShard,
-    DeleteStep,
     Expire,
-    ExpireIfStep,
-    ExpireStep,
     Freeze,
     Handover,
     Install,
@@ -43,7 +40,7 @@ from shardkv.protocol import (
     Put,
     RaiseFloor,
     Revoke,
-    Step,
+    Sender,
     Tag,
     Transact,
     bad_request,
@@ -53,14 +50,16 @@ from shardkv.protocol import (
     decode_command,
     encode_command,
     error,
+    grows,
     level_of,
     moves_shards,
+    prefixes,
     split_epoch,
 )
-from shardkv.raftlog import sessions
+from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, OPERATIONS_LEVEL
+from shardkv.raftlog.types import LEVEL
 from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
@@ -84,16 +83,10 @@ REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
 """Why a command of an earlier epoch is refused."""
 
 _DESCRIBED = (State.SERVING, State.FROZEN)
-_SMALL = frozenset(
-    bytes((tag,)) for tag in (Tag.DELETE, Tag.EXPIRE, Tag.FREEZE, Tag.INSTALL, Tag.DELETE_SHARD, Tag.KEEP, Tag.REVOKE)
-)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
+_CONTROLLERS = Sender.CONTROLLERS
 _EXPIRE = encode_command(Expire())
-_LIST_SHARDS = encode_command(ListShards())
-_RAISE_FLOOR = encode_command(RaiseFloor(1))[:3]
-_TRANSACT = bytes((Tag.TRANSACT,))
-_LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
-_SHRINKING = (DeleteStep, ExpireStep)
+_LIGHT = prefixes(lambda kind: kind.light)
 _WORDS = {
     SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
     SessionRefusal.WINDOW_FULL: "too many operations of the client are open",
@@ -108,10 +101,18 @@ class _Place(NamedTuple):
     scope: bytes
 
 
-def _grows(step: Step) -> bool:
-    if isinstance(step, Transact):
-        return any(map(_grows, (*step.steps, *step.otherwise)))
-    return step.value is not None if isinstance(step, ExpireIfStep) else not isinstance(step, _SHRINKING)
+def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
+    """Why a level does not have this command; "" if it has. "Unknown command" is what the programs of that level reply."""
+    if isinstance(command, CodecError):
+        return ""
+    kind = COMMANDS[type(command)]
+    if level < features.REPAIRS and kind.sender is _CONTROLLERS and split_epoch(data)[0]:
+        return f"unknown command {int(Tag.IN_EPOCH)}"
+    if level < kind.since:
+        return f"unknown command {int(kind.code)}"
+    if type(command) is Transact and level < level_of(command):
+        return f"level {level} does not have this step: run `shardkv upgrade`"
+    return ""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -182,21 +183,19 @@ class VersionedMachine:
         return scope if record.state is _SERVING else None
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
-        """False for a transaction with a step that is newer than `level`. To an older program that is no command, so no
-        session may remember it (`shardkv.raftlog.sessions`)."""
-        found = self._decode(txn, command)[1]
-        return not isinstance(found, Transact) or level_of(found) <= level
+        """False for a command that is newer than `level`. To an older program that is no command, so no session may
+        remember it (`shardkv.raftlog.sessions`)."""
+        return not _too_new(command, self._decode(txn, command)[1], level)
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`. The reply is encoded."""
         last = self._last
         _, found, shard = last if last[0] is command else self._decode(txn, command)
+        if at.level < LEVEL and (why := _too_new(command, found, at.level)):
+            return dumps(error(Code.BAD_REQUEST, why))
         work = versioned.APPLY.get(type(found))
         if work is None:
             return self._apply_other(txn, command, found, at)
-        is_transaction = type(found) is Transact
-        if is_transaction and at.level < LEVEL and not self._knows(txn, command, at.level):
-            return dumps(error(Code.BAD_REQUEST, f"level {at.level} does not have this step: run `shardkv upgrade`"))
         contents = self._changing.get(shard)
         if contents is None:
             begun = self._begin(txn, shard)
@@ -211,9 +210,9 @@ class VersionedMachine:
             self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
         if tick is not None:
             reply.append(tick)
-        if not is_transaction:
+        if type(found) is not Transact:
             return dumps_numbers(reply)
-        return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+        return dumps(reasons.in_words(reply) if at.level < features.NUMBERED_REASONS else reply)
 
     def _apply_other(self, txn: WriteTxn, command: bytes, found: Command | CodecError, at: AppliedAt) -> bytes:
         """Apply bytes that are not a command on keys."""
@@ -221,10 +220,6 @@ class VersionedMachine:
             return dumps(bad_request(found))
         assert not isinstance(found, KeyCommand), "those are in `versioned.APPLY`"
         epoch = split_epoch(command)[0]
-        if at.level < OPERATIONS_LEVEL and (
-            epoch or isinstance(found, ListShards)
-        ):  # as the programs of this level reply
-            return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.IN_EPOCH if epoch else Tag.LIST_SHARDS)}"))
         if (epoch or isinstance(found, Control)) and not self.enter_epoch(txn, epoch):
             return dumps(error(Code.REFUSED, REBUILT))
         if isinstance(found, ListShards):
@@ -239,8 +234,6 @@ class VersionedMachine:
             )
             return dumps(error(Code.BAD_REQUEST, why))
         if isinstance(found, RaiseFloor):
-            if at.level < OPERATIONS_LEVEL:  # as the programs of this level reply
-                return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.RAISE_FLOOR)}"))
             self._raise_floor(txn, *found)
             return dumps([int(Code.OK)])
         self._alarm_view = None
@@ -328,20 +321,12 @@ class VersionedMachine:
             self.watchers.changed(shard, contents.recent.newest(count), contents.changes)
 
     def grows(self, command: bytes) -> bool:
-        """See `StateMachine.grows`. False for deletes and for most commands that move shards. The second byte of a
-        command is its tag, so only transactions are decoded."""
-        if command[1:2] == _TRANSACT:
-            try:
-                found = decode_command(command)
-            except CodecError:
-                return False
-            return isinstance(found, Transact) and _grows(found)
-        command = split_epoch(command)[1]
-        return command[1:2] not in _SMALL and command != _LIST_SHARDS and not command.startswith(_RAISE_FLOOR)
+        """See `StateMachine.grows`."""
+        return grows(command)
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""
-        return 1 if command[:2] in _LIGHT else HEAVY
+        return 1 if command.startswith(_LIGHT) else HEAVY
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """See `StateMachine.refuse`."""

@@ -359,11 +359,7 @@ class _Transaction:
                 self._write(cell, b"%d" % number)
                 return number
             case AppendStep(key, tail):
-                value = (cell.value if cell.version else b"") + tail
-                if len(value) > MAX_VALUE_BYTES:
-                    raise _Impossible(Reason.VALUE, key, len(value))
-                self._write(cell, value)
-                return len(value)
+                return self._write_within_limit(key, cell, (cell.value if cell.version else b"") + tail)
             case ExpireStep(_, ttl_ms):
                 if cell.version:
                     cell.expires_ms = self._expires(ttl_ms)
@@ -412,6 +408,13 @@ class _Transaction:
         cell.value, cell.written = value, True
         self._count_work(value)
         return cell.version
+
+    def _write_within_limit(self, key: bytes, cell: _Cell, value: bytes) -> int:
+        """Write a value that a step has put together, and return its length."""
+        if len(value) > MAX_VALUE_BYTES:
+            raise _Impossible(Reason.VALUE, key, len(value))
+        self._write(cell, value)
+        return len(value)
 
     @staticmethod
     def _number(key: bytes, cell: _Cell) -> int:

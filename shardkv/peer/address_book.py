@@ -18,13 +18,13 @@ import trio
 
 from shardkv.peer.members import GroupMembers, checked_address, members_at
 from shardkv.peer.settings import PeerSettings
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.member_rules import is_stranger
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 
 FILE = "addresses"
 LOOK_S = 1.0
@@ -150,7 +150,7 @@ class MemberWatch:
         others = sorted(peer for peer in {*book.peers, *state.peers()} - {state.me} if not agreed.has_removed(peer))
         missed = [peer for peer in others if not self._transport.reaches(peer)]
         answers: list[GroupMembers] = []
-        may_have_changed = state.membership.level >= OPERATIONS_LEVEL or not state.membership.voters
+        may_have_changed = state.membership.level >= features.MEMBER_CHANGES or not state.membership.voters
         if may_have_changed and (missed or not all(map(self._hears, others))):
             known = [book.peers[peer] for peer in others if peer in book.peers]
             answers = list((await members_at(self._rpc, self._settings.gid, known)).values())

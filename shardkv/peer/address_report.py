@@ -21,10 +21,10 @@ from shardkv.peer.shard_check import compare_shards
 from shardkv.peer.standing import OwnPast, past_of
 from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed, Request
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.replies import code_in, controllers_in, reply_array
 from shardkv.store.engine import ReadTxn
 
@@ -86,7 +86,7 @@ class AddressReport:
     def _members(self) -> list[Any] | None:
         """The arguments of MEMBERS, if this peer leads a group that has removed a member."""
         gid, found = self._replica.settings.gid, self._replica.members()
-        if found is None or not self._replica.node.is_leader() or found.membership.level < OPERATIONS_LEVEL:
+        if found is None or not self._replica.node.is_leader() or found.membership.level < features.MEMBER_CHANGES:
             return None
         members = found.membership
         names = {peer_name(gid, peer): found.addresses[peer] for peer in sorted(found.reached)}
@@ -98,7 +98,7 @@ class AddressReport:
         replica = self._replica
         while True:
             await trio.sleep(FOLLOW_S)
-            if replica.level.committed() < OPERATIONS_LEVEL:
+            if replica.level.committed() < features.MEMBER_CHANGES:
                 continue
             with suppress(CallFailed, CodecError):
                 at = controllers.likely_leader

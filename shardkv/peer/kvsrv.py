@@ -23,6 +23,7 @@ import trio
 
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.watches import ChangesElsewhere, Watchers
+from shardkv.raftlog import features
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack, StoredTime
 from shardkv.raftlog.levels import check_offered
 from shardkv.raftlog.machine import (
@@ -39,7 +40,7 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.storage import mark_level, read_clock, write_clock
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, LogId, PeerId, Shortage
+from shardkv.raftlog.types import LEVEL, LogId, PeerId, Shortage
 from shardkv.store.engine import ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
 
@@ -147,7 +148,7 @@ class KvServer:
         return self._clock.time_ms()
 
     def _to_store(self, slack: Slack) -> StoredTime | None:
-        return self._clock.to_store(slack) if self._level > FIRST_LEVEL else None
+        return self._clock.to_store(slack) if self._level >= features.STORED_CLOCK else None
 
     def _store_time(self, slack: Slack) -> None:
         """Store the time in a commit of its own, if a key depends on it and the stored one is not good enough."""

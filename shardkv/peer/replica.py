@@ -28,12 +28,12 @@ from shardkv.peer.address_book import AddressBook
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
+from shardkv.raftlog import features
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import ReplicatedStateMachine
 from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.writer import ThreadWriter
@@ -129,7 +129,7 @@ class Replica(ABC):
     def _others(self) -> list[tuple[int, str]]:
         """Whom to ask where the controllers are, if they are silent."""
         found, settings = self.members(), self.settings
-        if found is None or found.membership.level < OPERATIONS_LEVEL:
+        if found is None or found.membership.level < features.MEMBER_CHANGES:
             return []
         return [(settings.gid, address) for peer, address in found.addresses.items() if peer != settings.peer]
 

@@ -31,8 +31,9 @@ from shardkv.protocol import (
     Step,
     Transact,
 )
+from shardkv.raftlog import features
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.types import LEVEL, OPERATIONS_LEVEL
+from shardkv.raftlog.types import LEVEL
 from shardkv.redis.actions import (
     ANY,
     SYNTAX,
@@ -57,7 +58,7 @@ class _Clock(NamedTuple):
     @property
     def exact(self) -> bool:
         """Whether groups can compare the times of keys, and take and tell them as times of day."""
-        return self.level() >= OPERATIONS_LEVEL
+        return self.level() >= features.EXPIRY_STEPS
 
 
 def key_commands(wall_ms: Callable[[], int], level: Callable[[], int] = lambda: LEVEL) -> dict[bytes, Entry]:
@@ -335,7 +336,9 @@ def _expire(clock: _Clock, name: str, unit: bytes, key: bytes, text: bytes, *opt
         raise RedisError("ERR GT and LT options at the same time are not compatible")
     ttl_ms, at_ms = _time(clock, name, unit, text, -(1 << 63))
     if only and not clock.exact:
-        raise Unsupported(f"ERR the options of {name.upper()} need level {OPERATIONS_LEVEL}: run `shardkv upgrade`")
+        raise Unsupported(
+            f"ERR the options of {name.upper()} need level {features.EXPIRY_STEPS}: run `shardkv upgrade`"
+        )
     step = ExpireIfStep(key, ttl_ms, at_ms, only) if only else _expire_step(key, ttl_ms, at_ms)
     return Action((step,), lambda found: int(_first(found) > 0))
 

@@ -6,16 +6,19 @@ from dataclasses import replace
 
 import pytest
 
+from shardkv.raftlog import features
 from shardkv.raftlog.messages import Envelope, Heartbeat, LeaderLost, RequestVote
 from shardkv.raftlog.state import Follower, Leader
-from shardkv.raftlog.types import SPEED_LEVEL, LogId, Member, Membership, Mode
+from shardkv.raftlog.types import LogId, Member, Membership, Mode
 from tests.raftlog.script_runner import Peer, Script
 
 ELECTED = "timeout 0\ndeliver all\ntick 0\ndeliver all"
 BOTH_LOSE = "unreachable 1->0\nunreachable 2->0\ndeliver all"
 
 
-def led(peers: int = 3, *, leases: tuple[int, ...] = (), level: int = SPEED_LEVEL, learners: int = 0) -> Script:
+def led(
+    peers: int = 3, *, leases: tuple[int, ...] = (), level: int = features.FAST_FAILOVER, learners: int = 0
+) -> Script:
     """Peer 0 leads, and all have just heard its heartbeat. Learners are down, or they would become voters."""
     script = Script()
     members = [Member(i, 1) for i in range(peers + learners)]
@@ -94,7 +97,11 @@ def test_a_peer_that_has_granted_a_pre_vote_leaves_time_for_a_slow_disk() -> Non
 
 @pytest.mark.parametrize(
     ("leases", "level", "elected"),
-    [((0,), SPEED_LEVEL, False), ((), SPEED_LEVEL - 1, False), ((1, 2), SPEED_LEVEL, True)],
+    [
+        ((0,), features.FAST_FAILOVER, False),
+        ((), features.FAST_FAILOVER - 1, False),
+        ((1, 2), features.FAST_FAILOVER, True),
+    ],
 )
 def test_only_what_the_leader_has_said_about_its_lease_counts(
     leases: tuple[int, ...], level: int, elected: bool

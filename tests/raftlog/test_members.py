@@ -8,23 +8,24 @@ import pytest
 import trio
 
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, pack_membership, unpack_membership
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.storage import EMPTY
-from shardkv.raftlog.types import NEAR, OPERATIONS_LEVEL, LogId, Member, Membership
+from shardkv.raftlog.types import NEAR, LogId, Member, Membership
 from shardkv.tools.sim.checks import check_peers
 from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.world import simulate
 
 
-async def started(world, peers=3, level=OPERATIONS_LEVEL):
+async def started(world, peers=3, level=features.MEMBER_CHANGES):
     group = start_group(world, KvMachine, peers, level=level)
     return group, group.peers[await group.wait_leader()].node
 
 
 def test_the_next_number_is_stored_only_if_the_members_do_not_show_it():
-    two = Membership((Member(0, 1), Member(1, 1)), level=OPERATIONS_LEVEL)
+    two = Membership((Member(0, 1), Member(1, 1)), level=features.MEMBER_CHANGES)
     one = replace(two, voters=two.voters[:1])
     assert len(pack_membership(two)) == 3 and pack_membership(one)[3] == 2
     assert unpack_membership(pack_membership(one)).has_removed(1) and not one.has_removed(2)

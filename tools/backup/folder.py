@@ -13,8 +13,8 @@ from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.versioned import Contents
 from shardkv.peer.replica import wall_ms
+from shardkv.raftlog import features
 from shardkv.raftlog.storage import mark_level
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.store.directory import locked_directory, make_directory, sync_directory
 from shardkv.store.engine import CannotOpen, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -66,7 +66,7 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
         make_directory(unfinished)
         shutil.rmtree(path, ignore_errors=True)
         try:
-            LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=OPERATIONS_LEVEL))
+            LmdbEngine.create(path, tables, STAMP, partial(mark_level, level=features.FLOORS))
             with closing(LmdbEngine.open(path, tables, STAMP)) as engine:
                 _fill(engine, keys, floor, progress)
             path.rename(folder / STATE)

@@ -19,9 +19,9 @@ from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.places import SECRET_FILE
 from shardkv.protocol import Code, Method
+from shardkv.raftlog import features
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.replies import OK_FIELDS, controllers_in, decode_reply, level_in, reason_of, statuses_of
 from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
 from shardkv.tools.backup.floor import floor_for, number_for
@@ -112,8 +112,8 @@ class Restore:
 
 
 def _need_level(level: int) -> None:
-    if level < OPERATIONS_LEVEL:
-        raise Refused(f"a restore needs level {OPERATIONS_LEVEL}, and the cluster is at {level}: run `shardkv upgrade`")
+    if level < features.FLOORS:
+        raise Refused(f"a restore needs level {features.FLOORS}, and the cluster is at {level}: run `shardkv upgrade`")
 
 
 async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: float = DEADLINE_S) -> None:

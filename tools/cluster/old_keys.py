@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from random import SystemRandom
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.settings import Manifest
 
@@ -90,14 +91,13 @@ async def raise_floors(rpc: RpcClient, manifest: Manifest, gids: Sequence[int], 
     from shardkv.client.group_caller import GroupCaller
     from shardkv.ctrler.upgrade import GROUP_S, raise_group
     from shardkv.peer.replica import wall_ms
-    from shardkv.raftlog.types import OPERATIONS_LEVEL
     from shardkv.tools.backup.floor import floor_for
     from shardkv.tools.backup.restore import give_floor
 
     floor = floor_for(num, 0, wall_ms())
     for gid in gids:
         group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
-        await raise_group(group, OPERATIONS_LEVEL, GROUP_S)  # it may be behind its controllers
+        await raise_group(group, features.FLOORS, GROUP_S)  # it may be behind its controllers
         await give_floor(group, floor)
     return floor
 

@@ -27,6 +27,7 @@ from typing import Any
 from shardkv.peer.first_format import WORK, is_old_peer, is_old_settings, way_on
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file
+from shardkv.raftlog import features
 from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -179,7 +180,11 @@ def _values(settings: PeerSettings, base: Path) -> dict[str, Any]:
     own = settings.peers[settings.peer]
     tls = {"cert": settings.cert, "key": settings.key, "ca": settings.ca}
     return {
-        **({"format": FORMAT} if settings.level == FIRST_LEVEL else {"format": LEVEL_FORMAT, "level": settings.level}),
+        **(
+            {"format": LEVEL_FORMAT, "level": settings.level}
+            if settings.level >= features.STORED_LEVELS
+            else {"format": FORMAT}
+        ),
         "cluster": settings.cluster.hex(),
         "secret": settings.secret.text,
         "admin": settings.admin.hex(),

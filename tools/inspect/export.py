@@ -28,9 +28,10 @@ from typing import IO, Any
 
 from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
 from shardkv.places import peer_name
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_membership
 from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
-from shardkv.raftlog.types import OPERATIONS_LEVEL, EntryKind, Member, Membership
+from shardkv.raftlog.types import EntryKind, Member, Membership
 from shardkv.store.data_file import GENERATION
 from shardkv.store.directory import has_owner, locked_directory, make_directory, sync_directory
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
@@ -399,7 +400,7 @@ def copy_peer(directory: Path, new: Path) -> Row:
 # --- a cluster from exports ------------------------------------------------------------------------------------------
 
 NO_FLOOR = (
-    f"is from a cluster below level {OPERATIONS_LEVEL} (`shardkv upgrade`): the new one will give out again the versions "
+    f"is from a cluster below level {features.FLOORS} (`shardkv upgrade`): the new one will give out again the versions "
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
 )
 OF_FOLDER = (
@@ -434,7 +435,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
     if before is not None and before.cluster != stamp.cluster.hex():
         raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
     # The controllers' level is the cluster's.
-    has_floor = before is not None or level_of(stamp.version) >= OPERATIONS_LEVEL
+    has_floor = before is not None or level_of(stamp.version) >= features.FLOORS
     if has_floor:
         _must_be_stopped(folder, manifest)
 

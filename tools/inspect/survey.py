@@ -18,8 +18,14 @@ from shardkv.ctrler.config_store import CURRENT, NEXT, config_key, unpack_change
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import stored_epoch
+from shardkv.machine.kv_machine import Control
 from shardkv.machine.shards import State, brought_by, scope_of
-from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, Revoke, decode_command, split_epoch
+from shardkv.protocol import (
+    InstallChunk,
+    decode_command,
+    prefixes,
+    split_epoch,
+)
 from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import (
@@ -41,8 +47,8 @@ from shardkv.tools.inspect.directory import OpenPeer, View, open_log
 from shardkv.tools.inspect.state import overlaid
 from shardkv.tools.inspect.words import Row
 
-MOVES = (b"\x86\x10", b"\x86\x11", b"\x85\x12", b"\x83\x13", b"\x83\x14", b"\x85\x10", b"\x85\x11", b"\x84\x12")
-"""How the encoded commands of a shard move begin, the last three at level 1. An entry without any of them is not decoded."""
+MOVES = prefixes(lambda kind: issubclass(kind.cls, Control))
+"""How the encoded commands of a shard move begin. An entry without any of them is not decoded."""
 MAY_MOVE = re.compile(b"|".join(map(re.escape, MOVES))).search
 CHANGES_MAX = 256
 """The groups are compared with this many of the last configurations."""
@@ -69,7 +75,7 @@ class Unapplied:
     def _step(self, data: bytes) -> None:
         with suppress(CodecError):
             step = decode_command(data)
-            if isinstance(step, Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke):
+            if isinstance(step, Control):
                 reached = step.num, not isinstance(step, InstallChunk)
                 self.moves[step.shard] = max(reached, self.moves.get(step.shard, reached))
 

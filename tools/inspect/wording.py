@@ -1,7 +1,7 @@
 """Log entries in words. `Narrator.lines` is the one function for it: the log, the history and the pages all use it.
 
-The first word of a line is a kind that `inspect log --kind` takes. A command that has no words here is shown with its
-name and its fields.
+The first word of a line is a kind that `inspect log --kind` takes. A command or a step that has no words here is
+shown with its name and its fields.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from shardkv.protocol import (
     IF_LASTING,
     IF_LATER,
     KEEP_TTL,
+    STEPS,
     AddStep,
     AppendStep,
     Check,
@@ -122,7 +123,7 @@ class Narrator:
             for name, value in command._asdict().items()
             if value is not None
         )
-        return " ".join([type(command).__name__.lower(), *fields])
+        return " ".join([type(command).__name__.removesuffix("Step").lower(), *fields])
 
     def _lock(self, command: Transact) -> str:
         """The three transactions of `shardkv.Lock`. The log does not mark them: they are known by their shape.
@@ -178,6 +179,7 @@ class Narrator:
                 return f"delete {key}"
             case GetStep():
                 return f"get {key}"
+        return self._fields(step)
 
 
 def _is_holder(value: bytes) -> bool:
@@ -371,9 +373,4 @@ def _steps_done(command: Transact, reply: list[Any]) -> Iterator[tuple[Step, Any
 
 def has_written(command: Transact, reply: list[Any]) -> bool:
     """Whether a step of the transaction has written, by its reply."""
-    return any(
-        bool(result)
-        if isinstance(step, DeleteStep | ExpireStep | ExpireIfStep)
-        else not isinstance(step, GetStep | ExpiryStep | Transact)
-        for step, result in _steps_done(command, reply)
-    )
+    return any(STEPS[type(step)].writes(result) for step, result in _steps_done(command, reply))

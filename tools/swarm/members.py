@@ -15,10 +15,11 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.errors import KvError
 from shardkv.protocol import Code, Method
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.messages import Envelope, RequestVote
 from shardkv.raftlog.state import CoreState
-from shardkv.raftlog.types import OPERATIONS_LEVEL, Membership
+from shardkv.raftlog.types import Membership
 from shardkv.replies import code_in, reason_in
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import RELIABLE
@@ -68,7 +69,7 @@ def changeable(nemesis: Nemesis) -> list[SimGroup]:
         group
         for group in nemesis.groups()
         if (group._gid or nemesis.shape.service)
-        and any(peer.level.committed() >= OPERATIONS_LEVEL for peer in group.peers.values())
+        and any(peer.level.committed() >= features.MEMBER_CHANGES for peer in group.peers.values())
     ]
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.features import STORED_LEVELS
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -161,7 +162,7 @@ def features(shape: Shape) -> list[str]:
         "groups that form": shape.forming,
         "a client that lies": shape.liar > Role.NOBODY,
         "an upgrade": shape.upgrade,
-        "an upgrade from level 2": shape.upgrade and shape.old_level == 2,
+        "an upgrade from level 2": shape.upgrade and shape.old_level == STORED_LEVELS,
         "our TCP code": shape.tcp,
         "addresses of other groups": shape.wrong_addresses and shape.groups > 1,
         "entries that wait to be applied": shape.limits.apply_s == 0,

@@ -11,8 +11,8 @@ import pytest
 from shardkv.client.api import find_token
 from shardkv.config import shard_of
 from shardkv.protocol import Code, ExpireIfStep, ExpiryStep, Transact, decode_command, encode_command
+from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 from tests.shardkv.redis.differential import Wire
 from tests.shardkv.redis.test_redis import LEADER, OTHER, connected, logged_in
 from tests.shardkv.served import LIMIT_S, Cluster
@@ -112,7 +112,7 @@ def test_a_group_whose_time_is_far_off_does_not_change_how_long_a_key_lives(clus
 
 
 def test_before_the_upgrade(cluster: Cluster) -> None:
-    cluster.box.level = OPERATIONS_LEVEL - 1
+    cluster.box.level = features.EXPIRY_STEPS - 1
     with talking(cluster) as ask:
         assert ask("SET k 1 PXAT 2000000; PEXPIREAT k 3000000; PEXPIRETIME k") == ["OK", 1, 3_000_000]
         assert "shardkv upgrade" in ask("EXPIRE k 9 NX")[0]
@@ -125,7 +125,7 @@ def test_below_their_level_new_steps_leave_no_trace(cluster: Cluster, step: Any)
     """Not even in a session: a peer of the last release cannot decode them."""
     box, command = cluster.box, Transact((), (step,))
     assert decode_command(encode_command(command)) == command
-    for box.level, code in ((OPERATIONS_LEVEL - 1, Code.BAD_REQUEST), (OPERATIONS_LEVEL, Code.OK)):
+    for box.level, code in ((features.EXPIRY_STEPS - 1, Code.BAD_REQUEST), (features.EXPIRY_STEPS, Code.OK)):
         with box.engine.read() as txn:
             before = box.machine.state_hash(txn)
         assert box.run(Operation(7, 1, 1, 0, encode_command(command)))[0] == code

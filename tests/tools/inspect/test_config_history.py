@@ -30,6 +30,7 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     Put,
+    Revoke,
     encode_command,
 )
 from shardkv.raftlog.machine import AppliedAt, plain
@@ -38,9 +39,10 @@ from shardkv.raftlog.types import Entry, LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.survey import MOVES
-from shardkv.tools.inspect.traces import _command
+from shardkv.tools.inspect.traces import _told
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command, noop
+from tests.tools.inspect.made import command as entry_of
 
 FIRST = ShardConfig.initial(4).join({1: ["server-1-0"]})
 SECOND = FIRST.join({2: ["server-2-0"]})
@@ -179,11 +181,12 @@ def test_every_command_of_a_hand_over_is_one_of_those_that_are_looked_for() -> N
         Install(70, 2, EMPTY_SUMMARY),
         DeleteShard(70, 2),
         Keep(70, 2),
+        Revoke(70, 2),
     )
     commands += tuple(command._replace(level=1) for command in commands[:3])
-    assert [encode_command(command)[:2] for command in commands] == list(MOVES)
-    steps = [next(_command(plain(encode_command(command)), 1), {}).get("step") for command in commands]
-    assert steps == ["freeze", None, "install", "delete", "keep", "freeze", None, "install"]
+    assert sorted(encode_command(command)[:2] for command in commands) == sorted(MOVES)
+    steps = [next(_told(entry_of(2, 2, one), 1), {}).get("step") for one in commands]
+    assert steps == ["freeze", None, "install", "delete", "keep", "revoke", "freeze", None, "install"]
 
 
 def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_logs(tmp_path: Path) -> None:

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from shardkv.errors import leaves
+from shardkv.raftlog import features
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm import run as swarm
@@ -34,7 +34,7 @@ def add_a_peer(monkeypatch, raft: RaftConfig, new_disk: DiskConditions) -> float
         for _ in range(PUTS):
             await kv.put("k", b"")
         group = run.cluster._groups[1]
-        assert group.peers[0].level.committed() >= OPERATIONS_LEVEL
+        assert group.peers[0].level.committed() >= features.MEMBER_CHANGES
         operator = MemberChanges(run.nemesis, group, [], world.rng("members"))
         operator._calm()
         world._disk_conditions, began = new_disk, world.now()

@@ -1,0 +1,40 @@
+"""The level from which a group has each feature. Code compares a level with these names, and never with a number.
+
+`shardkv.raftlog.levels` says what a level is. A feature that no release has yet gets the highest level, if no release has
+that either; otherwise `LEVEL` in `shardkv.raftlog.types` and `FORMAT_VERSION` in `shardkv.store.stamp` rise by one.
+"""
+
+from typing import Final
+
+STORED_LEVELS: Final = 2
+"""A membership names its level, and the stamp of a database rises with it."""
+NUMBERED_REASONS: Final = 2
+"""Sessions keep a number for the reason of a refusal (`shardkv.machine.reasons`)."""
+LIMITED_REPLIES: Final = 2
+"""The long replies of a scope are limited (`shardkv.raftlog.sessions`)."""
+VOTES_SAY_BEHIND: Final = 2
+"""A vote says if its peer is behind (`shardkv.raftlog.election`)."""
+MOVES_NAME_LEVEL: Final = 2
+"""The commands that take a shard to another group name their level (`shardkv.protocol`)."""
+FREEZES_TELL_TIME: Final = 2
+"""A repeated freeze replies with the present time (`shardkv.machine.group_machine`)."""
+STORED_CLOCK: Final = 2
+"""A server without Raft stores its time (`shardkv.peer.kvsrv`)."""
+
+AUTHORS: Final = 3
+"""An operation in the log names who has sent it (`shardkv.raftlog.authors`)."""
+
+FLOORS: Final = 4
+"""A shard may have a floor of versions, so it can come back from an old copy (`shardkv.protocol.with_floor`)."""
+EXPIRY_STEPS: Final = 4
+"""Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.protocol`)."""
+MEMBER_CHANGES: Final = 4
+"""Members come and go, and a membership may name the next number (`shardkv.raftlog.member_rules`)."""
+NEEDED_PEERS: Final = 4
+"""A heartbeat says if its group is one of two (`shardkv.raftlog.rollback`)."""
+REPAIRS: Final = 4
+"""Controllers have an epoch, and a group lists its shards (`shardkv.ctrler.rebuild`)."""
+
+FAST_FAILOVER: Final = 5
+"""A heartbeat says if its leader uses no lease, and peers tell each other when they have lost such a leader
+(`shardkv.raftlog.failover`)."""
