@@ -5,11 +5,13 @@ A new or renamed file survives a power cut only if its directory is synced, too.
 
 from __future__ import annotations
 
+import errno
 import os
+import struct
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from shardkv.store.engine import CannotOpen
@@ -82,6 +84,32 @@ def end_ownership(owner: int) -> None:
     if owner in _owned:
         _owned.discard(owner)
         os.close(owner)
+
+
+def hold_lmdb_locks(path: Path, until: ExitStack) -> None:
+    """Double LMDB's two locks on its lock file. Call it after the first read transaction, which takes the second one, and
+    close `until` after the database. Raises `OSError`.
+
+    The lock on byte 0 says that the file is in use. Without it, the next reader fills the file anew, and the writer may count
+    its commits from 0 again. The lock on the byte of a process id says that this process lives. Without it, others may strike
+    off its readers, whose pages are then reused. Both are POSIX locks, which a process loses when it closes *any* descriptor
+    of the file, as a copy of the folder does. Linux also has locks that belong to one descriptor, and LMDB respects those."""
+    if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
+        handle = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
+        _owned.add(handle)
+        until.callback(end_ownership, handle)
+        until.callback(_lock_descriptor, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
+        for byte in (0, os.getpid()):
+            fcntl.lockf(handle, fcntl.LOCK_SH, 1, byte)  # an exclusive lock of LMDB would keep out even this process
+            _lock_descriptor(handle, fcntl.F_RDLCK, byte, 1)
+
+
+def _lock_descriptor(handle: int, kind: int, start: int, length: int) -> None:
+    try:
+        fcntl.fcntl(handle, fcntl.F_OFD_SETLK, struct.pack("hhqqi0q", kind, os.SEEK_SET, start, length, 0))
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # a kernel that lacks such locks is like another Unix
+            raise
 
 
 def has_owner(path: Path, *, strict: bool = False) -> bool:

@@ -33,6 +33,7 @@ from shardkv.store.directory import (
     DATA_FILE,
     LOCK_FILE,
     end_ownership,
+    hold_lmdb_locks,
     locked_directory,
     make_directory,
     sync_directory,
@@ -230,11 +231,11 @@ class LmdbEngine:
     and end on the same thread.
     """
 
-    def __init__(self, path: Path, env: Any, tables: Sequence[str], owner: int | None) -> None:
+    def __init__(self, path: Path, env: Any, tables: Sequence[str], locks: ExitStack | None) -> None:
         self.path = path
         self.tables = tuple(tables)
         self._env = env
-        self._owner = owner
+        self._locks = locks
         self._pid = os.getpid()
         self._over = ""
         self._writing = threading.Lock()
@@ -295,16 +296,18 @@ class LmdbEngine:
         with _opening(path), ExitStack() as undo:
             sizes = read_file_sizes(path)  # first, so that no lock file is left in a directory that is not a database
             map_size_bytes = map_size_bytes or map_size(sizes.needed_bytes)
-            owner = take_ownership(path)
-            undo.callback(end_ownership, owner)
+            locks = undo.enter_context(ExitStack())
+            locks.callback(end_ownership, take_ownership(path))
             if before is not None:
                 _close_inherited(before._env, path)  # the parent has given up the lock
             _finish_shrinking(path)
             short = check_pages(path)
             env = _open_env(path, len(tables), map_size_bytes, create=False)
             undo.callback(env.close)
+            env.begin().abort()
+            hold_lmdb_locks(path, locks)
             env.reader_check()
-            engine = cls(path, env, tables, owner)
+            engine = cls(path, env, tables, locks)
             with engine.read() as txn:
                 found = read_stamp(txn, str(path))
             if expected is not None:
@@ -570,10 +573,10 @@ class LmdbEngine:
         self._dbs.clear()
         if self._pid == os.getpid() and self._writing.acquire(blocking=False):  # never released
             self._env.close()
-            if self._owner is not None:
+            if self._locks is not None:
                 _open.pop(self.path.resolve(), None)
-                end_ownership(self._owner)
-                self._owner = None
+                self._locks.close()
+                self._locks = None
 
 
 def _finish_shrinking(path: Path) -> None:

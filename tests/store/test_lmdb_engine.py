@@ -1,12 +1,14 @@
 """What only a real disk has: creation, ownership, damaged files, failing commits, and other processes."""
 
+import fcntl
 import os
 import resource
+import shutil
 import signal
 import subprocess
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,7 @@ from typing import Any
 import lmdb
 import pytest
 
+from shardkv.store import directory
 from shardkv.store.data_file import check_structure
 from shardkv.store.engine import CommitFailed, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -258,20 +261,69 @@ def test_an_owner_that_is_alive_is_trusted_with_a_short_file(path: Path) -> None
         os.truncate(path / "data.mdb", size)
 
 
+SWEEPER = """
+import lmdb, sys
+with lmdb.open(sys.argv[1], readonly=True, lib_version=0) as env:
+    env.reader_check()
+    print(env.readers())
+"""
+
+
+def forked(work: Callable[[], object]) -> int:
+    """The exit code of a forked process that does this: 1 if it raises."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # of threads, which the child does not touch
+        child = os.fork()
+    if child == 0:
+        code = 1
+        try:
+            work()
+            code = 0
+        finally:
+            os._exit(code)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def test_an_owner_that_copies_its_files_keeps_its_snapshot_beside_any_reader(path: Path, tmp_path: Path) -> None:
+    """Without the lock on byte 0 the reader empties the table of readers. Without the other one, its sweep does."""
+    for attempt in range(2):
+        with opened(path) as engine:
+            put(engine, "a", (b"k", b"old"))
+            with engine.read() as before:
+                shutil.copytree(path, tmp_path / f"copy-{attempt}")
+                assert forked(engine.close) == 0
+                readers = subprocess.check_output([sys.executable, "-c", SWEEPER, path], text=True)
+                assert str(os.getpid()) in readers.split()
+                for _ in range(5):
+                    put(engine, "a", (b"k", b"new"))
+                assert before.get("a", b"k") == b"old"
+
+
+def test_a_closed_engine_leaves_no_lock_even_if_another_process_has_its_descriptors(path: Path) -> None:
+    before = set(directory._owned)
+    with opened(path):
+        copies = [os.dup(one) for one in directory._owned - before if (path / "lock.mdb").samefile(f"/dev/fd/{one}")]
+    assert directory._owned == before
+    with (path / "lock.mdb").open("r+b") as file, os.fdopen(*copies):
+        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_kernel_without_locks_of_descriptors_still_has_those_of_lmdb(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fcntl, "F_OFD_SETLK", 9999)
+    with opened(path) as engine, engine.read():
+        assert str(os.getpid()) in subprocess.check_output([sys.executable, "-c", SWEEPER, path], text=True).split()
+
+
 def test_nothing_is_done_across_a_fork(path: Path) -> None:
     with opened(path) as engine:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # of threads, which the child does not touch
-            child = os.fork()
-        if child == 0:
-            refused = 0
+
+        def all_are_refused() -> None:
             for call in (lambda: content(engine, "a"), lambda: put(engine, "a", (b"k", b"v")), engine.info):
-                try:
-                    call()
-                except StoreError as error:
-                    refused += "fork" in str(error)
-            os._exit(refused)
-        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
+                assert "fork" in the_line(call, StoreError)
+
+        assert forked(all_are_refused) == 0
 
 
 # --- commits that fail -----------------------------------------------------------------------------------------------
