@@ -39,7 +39,8 @@ READ_BYTES = 64 << 10
 RETRY_S = 5.0
 """Files that could not be used are read again after this time. For example, a certificate may not be valid yet."""
 _PEM_BYTES = 4 << 20
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
+_INDENTED = re.compile(r"^[ \t]+-----BEGIN ", re.MULTILINE)
+_OTHER_KEY = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")  # the last: of another algorithm
 _SERVER_NAME = re.compile(rb"([0-9a-f]{16})\.shardkv")
 _UNKNOWN_ISSUER = (2, 7, 18, 19, 20, 21)  # X509_V_ERR_ of OpenSSL
 
@@ -211,27 +212,54 @@ class Certificate:
         return self._served.problem
 
     def status(self) -> dict[str, Any]:
-        """When the first certificate in the files expires, in unix seconds, and why newer files are not used."""
+        """When the certificate or an authority first expires, in unix seconds, and why newer files are not used."""
         served = self._served.current()
         return {"expires_s": served.expires_s, "file": served.file, "problem": self.problem}
 
 
 def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
-    chain = _certificates_in(cert)
+    chain = _read_authority(cert)  # only to count and list its certificates
     _pem_text(key or cert)  # the errors of OpenSSL do not name the file
     context = _context(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # they would be written between our own bytes
     try:
         context.load_cert_chain(cert, key, password="")  # without a password, OpenSSL may ask for one at the terminal
     except ssl.SSLError as error:
-        raise ValueError(f"{key or cert} has no key that fits the certificate, or the key needs a password") from error
+        raise ValueError(_why_unusable(cert, key or cert, chain.cert_store_stats()["x509"], error)) from error
+    caller = _read_authority(ca)
+    try:
+        own = _shown_certificate(caller, context)
+    except ssl.SSLError as error:
+        raise ValueError(f"{cert} is not accepted: {_reason(error)}{_skipped(cert, ca)}") from error
+    ends = [(_expires_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
     if ca is not None:
-        try:
-            _connect_in_memory(_read_authority(ca), context)
-        except ssl.SSLError as error:
-            raise ValueError(f"{cert} is not accepted: {_reason(error)}") from error
-    ends = [(_expires_s(one), file.name) for file in (cert, ca) if file is not None for one in _certificates_in(file)]
-    return _Served(context, sha256(chain[0]).digest(), *min(ends))
+        ends += [(_expires_s(one), ca.name) for one in caller.get_ca_certs(binary_form=True)]
+    return _Served(context, sha256(own).digest(), *min(ends))
+
+
+def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError) -> str:
+    """Why OpenSSL takes no certificate and key from these files, although `cert` has some certificates."""
+    if error.reason in (None, "PEM_LIB"):  # it has found nothing that it can read as a key
+        return f"{key} has no key that fits the certificate, or the key needs a password{_skipped(key)}"
+    if error.reason not in _OTHER_KEY:
+        return f"{cert} is not accepted: {error.reason}"
+    if skipped := _skipped(cert):
+        return f"{cert} does not begin with the certificate of its key{skipped}"
+    if certificates > 1:
+        return (
+            f"{cert} does not begin with the certificate of its key: the peer's own comes first, then its authorities"
+        )
+    return f"{key} has no key that fits the certificate in {cert}"
+
+
+def _skipped(*paths: Path | None) -> str:
+    """A hint for an error, if one of these files has a block that OpenSSL does not see."""
+    for path in filter(None, paths):
+        text = _pem_text(path)
+        if found := _INDENTED.search(text):
+            line = text.count("\n", 0, found.start()) + 1
+            return f"; line {line} of {path.name} is indented, so OpenSSL skips its block"
+    return ""
 
 
 def _reason(error: ssl.SSLError) -> str:
@@ -242,23 +270,18 @@ def _reason(error: ssl.SSLError) -> str:
 
 
 def _pem_text(path: Path) -> str:
-    """OpenSSL opens some of these files itself, so they must be in an encoding that it reads."""
-    with path.open(encoding="latin-1") as file:
+    """Only to say what is wrong with a file. What it means is for OpenSSL to say, which opens it by itself."""
+    if path.is_fifo():  # it can be read only once
+        return ""
+    with path.open(encoding="latin-1", newline="") as file:
         text = file.read(_PEM_BYTES + 1)
     if len(text) > _PEM_BYTES:
         raise ValueError(f"{path} is larger than the limit of {_PEM_BYTES >> 20} MiB for certificates and keys")
     if "\0".join("-----BEGIN") in text:
         raise ValueError(f"{path} is saved as UTF-16: save it as UTF-8")
+    if "\r" in text and "\n" not in text:
+        raise ValueError(f"{path} has lines that end in CR alone: save it with LF or CRLF")
     return text
-
-
-def _certificates_in(path: Path) -> list[bytes]:
-    """The certificates of a PEM file, in DER. There is at least one."""
-    text = _pem_text(path)
-    with suppress(ValueError):
-        if found := [*map(ssl.PEM_cert_to_DER_cert, _CERTIFICATE.findall(text))]:
-            return found
-    raise ValueError(f"{path} has no certificate: no line -----BEGIN CERTIFICATE----- with good data after it")
 
 
 def _expires_s(certificate: bytes) -> int:
@@ -285,12 +308,14 @@ def _parts(der: bytes) -> list[bytes]:
     return found
 
 
-def _connect_in_memory(caller: ssl.SSLContext, server: ssl.SSLContext) -> None:
-    """Do a handshake. Raises `ssl.SSLError`."""
+def _shown_certificate(caller: ssl.SSLContext, server: ssl.SSLContext) -> bytes:
+    """The certificate that the caller gets in a handshake, in DER. Raises `ssl.SSLError`."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    for side in 3 * (caller.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)):
+    calling = caller.wrap_bio(back, there)
+    for side in 3 * (calling, server.wrap_bio(there, back, server_side=True)):
         with suppress(ssl.SSLWantReadError):
             side.do_handshake()
+    return calling.getpeercert(binary_form=True) or b""
 
 
 def _context(protocol: int) -> ssl.SSLContext:
@@ -307,10 +332,14 @@ def _read_authority(ca: Path | None) -> ssl.SSLContext:
         return context
     # Trust begins at `ca`, even if another authority has signed it. Whatever else that one has signed is not accepted.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    _pem_text(ca)
     try:
-        context.load_verify_locations(cadata=b"".join(_certificates_in(ca)))
+        context.load_verify_locations(ca)
     except ssl.SSLError as error:
-        raise ValueError(f"{ca} has a damaged certificate") from error
+        if error.reason != "NO_CERTIFICATE_OR_CRL_FOUND":
+            raise ValueError(f"{ca} has a damaged certificate or key{_skipped(ca)}") from error
+    if not context.cert_store_stats()["x509"]:
+        raise ValueError(f"{ca} has no certificate: no line is -----BEGIN CERTIFICATE-----{_skipped(ca)}")
     return context
 
 

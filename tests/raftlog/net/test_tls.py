@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import ssl
 import struct
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
+from hashlib import sha256
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 import trio
@@ -295,6 +298,72 @@ def test_an_intermediate_authority_is_trusted_and_the_one_above_it_is_not(tmp_pa
     ):
         with pytest.raises(ValueError, match="not signed by the authority"):
             load(*refused.split())
+
+
+def commented(text: str) -> str:
+    return indent(text, "# ")
+
+
+def test_what_openssl_skips_does_not_count(tmp_path: Path) -> None:
+    cert, key, ca = authority(tmp_path)
+    own, signer = cert.read_text(), ca.read_text()
+    other = authority(tmp_path / "other")[2].read_text()
+    signed(tmp_path, "old", datetime(2002, 1, 1))
+    for skipped in (commented, lambda text: indent(text, "  ")):
+        cert.write_text(skipped((tmp_path / "old.crt").read_text()) + own)
+        served = tls._read_served(cert, key, None)
+        assert served.hash == sha256(ssl.PEM_cert_to_DER_cert(own)).digest()
+        assert served.expires_s == x509.load_pem_x509_certificate(own.encode()).not_valid_after_utc.timestamp()
+        ca.write_text(skipped(signer) + other)
+        with pytest.raises(ValueError, match="not signed by the authority"):
+            Certificate(cert, key, ca)
+    ca.write_text(signer.replace(" CERTIFICATE-", " TRUSTED CERTIFICATE-"))
+    Certificate(cert, key, ca)
+
+
+@pytest.mark.parametrize("name", ["server", "rsa"])
+def test_the_file_that_is_wrong_is_blamed(tmp_path: Path, name: str) -> None:
+    """OpenSSL says something else if the key has another algorithm than the first certificate."""
+    ca = authority(tmp_path)[2]
+    signed(tmp_path, "rsa", datetime(2100, 1, 1))
+    cert, key = tmp_path / f"{name}.crt", tmp_path / f"{name}.key"
+    own, signer, secret = cert.read_text(), ca.read_text(), key.read_text()
+    for file, text, told in (
+        (cert, signer + own, "does not begin with .* the peer's own comes first"),
+        (cert, indent(own, "  ") + signer, "does not begin with .* line 1 of .* is indented"),
+        (cert, indent(own + signer, "\t"), "has no certificate.* line 1 of .* is indented"),
+        (cert, commented(own), "has no certificate"),
+        (cert, own + signer.replace("M", "?", 1), "has a damaged certificate"),
+        (cert, own.replace("\n", "\r"), "has lines that end in CR alone"),
+        (key, "\n" + indent(secret, " "), "has no key .* line 2 of .* is indented"),
+        (key, certificate_text("another"), "has no key that fits"),
+    ):
+        cert.write_text(own)
+        file.write_text(text)
+        with pytest.raises(ValueError, match=f"^{re.escape(str(file))} {told}"):
+            Certificate(cert, key, ca)
+
+
+def test_an_authority_that_expires_first_is_named_in_either_file(tmp_path: Path) -> None:
+    cert, key, ca = authority(tmp_path)
+    signed(tmp_path, "server", datetime(9999, 12, 31, 23, 59, 59))
+    signer = ec.generate_private_key(ec.SECP256R1())
+    name, ends = x509.Name.from_rfc4514_string("CN=old"), datetime(2002, 1, 1, tzinfo=UTC)
+    made = x509.CertificateBuilder(name, name, signer.public_key(), 7, datetime(1990, 1, 1), ends)
+    old = made.add_extension(x509.BasicConstraints(True, None), critical=True).sign(signer, hashes.SHA256())
+    for file in (cert, ca):
+        before = file.read_bytes()
+        file.write_bytes(before + old.public_bytes(serialization.Encoding.PEM))
+        assert Certificate(cert, key, ca).status() == {"expires_s": ends.timestamp(), "file": file.name, "problem": ""}
+        file.write_bytes(before)
+
+
+def test_an_authority_may_come_through_a_pipe(tmp_path: Path) -> None:
+    source, target = os.pipe()
+    with os.fdopen(source):
+        with os.fdopen(target, "w") as pipe:
+            pipe.write(authority(tmp_path)[2].read_text())
+        assert len(tls._read_authority(Path(f"/dev/fd/{source}")).get_ca_certs()) == 1
 
 
 def test_files_that_could_not_be_used_are_read_again_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
