@@ -1,4 +1,5 @@
-"""Files and paths as people save and type them. Everything that reads a user's text file does so through this module.
+"""Files and paths as people save and type them. Everything that reads a user's text file does so through this module,
+and so does everything that writes a page or a report.
 
 A file is UTF-8, or UTF-16 or UTF-32 as Windows writes it, with or without a byte order mark. Its lines may end in LF, CRLF
 or CR. Each reader names a limit, so that a wrong file, such as a disk image, is refused at once.
@@ -12,9 +13,11 @@ import codecs
 import io
 import os
 import re
+import stat
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TextIO
 
 TOML_BYTES = 4 << 20
 TOML_DEPTH = 16
@@ -109,6 +112,34 @@ def _size_text(size: int) -> str:
         if size % (1 << shift) == 0:
             return f"{size >> shift} {unit}"
     return f"{size} bytes"
+
+
+def open_private(path: Path) -> TextIO:
+    """Open a page or a report to write it anew. It may show keys and values, so a file has mode 0600 before it gets its first
+    byte. A terminal or a pipe stays as it is. Raises `OSError`."""
+    return open(path, "w", encoding="utf-8", errors="backslashreplace", opener=_private)
+
+
+def write_private(path: Path, text: str) -> None:
+    """Write a whole file with `open_private`."""
+    with open_private(path) as file:
+        file.write(text)
+
+
+def _private(path: str, flags: int) -> int:
+    with ExitStack() as undo:
+        handle = os.open(path, flags & ~os.O_TRUNC, 0o600)
+        undo.callback(os.close, handle)
+        found = os.fstat(handle)
+        if stat.S_ISREG(found.st_mode):
+            try:
+                os.fchmod(handle, 0o600)
+            except OSError as error:
+                if found.st_uid != os.geteuid():  # otherwise its file system has no modes
+                    raise OSError(error.errno, "it belongs to another user, who could read it", path) from error
+            os.ftruncate(handle, 0)
+        undo.pop_all()
+    return handle
 
 
 # --- TOML ------------------------------------------------------------------------------------------------------------

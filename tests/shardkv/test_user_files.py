@@ -1,12 +1,23 @@
 """Files and paths as people save and type them give what clean ones give."""
 
+import errno
 import io
+import os
 from pathlib import Path
 
 import pytest
 
 from shardkv.raftlog.net.address import address_list
-from shardkv.user_files import TOML_DEPTH, BadText, parse_toml, read_text, text_lines, user_path
+from shardkv.user_files import (
+    TOML_DEPTH,
+    BadText,
+    open_private,
+    parse_toml,
+    read_text,
+    text_lines,
+    user_path,
+    write_private,
+)
 
 ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")
 
@@ -81,3 +92,34 @@ def test_addresses_as_people_type_them(given):
 def test_what_is_no_list_of_addresses(given):
     with pytest.raises(ValueError):
         address_list(given)
+
+
+def test_a_page_is_private_before_its_first_byte_also_if_it_overwrites_a_file(tmp_path):
+    (tmp_path / "old").write_text("an old page, which is longer")
+    (tmp_path / "old").chmod(0o666)
+    (tmp_path / "link").symlink_to("old")
+    for name in ("new", "link"):
+        with open_private(tmp_path / name) as file:
+            assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
+            file.write("caf\xe9 \udcff")
+        assert (tmp_path / name).read_bytes() == b"caf\xc3\xa9 \\udcff"
+
+
+def test_a_page_may_go_to_a_pipe_which_keeps_its_mode(tmp_path):
+    os.mkfifo(pipe := tmp_path / "pipe")
+    pipe.chmod(0o666)
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)) as source:
+        write_private(pipe, "page")
+        assert (source.read(), pipe.stat().st_mode & 0o777) == ("page", 0o666)
+
+
+def test_a_page_does_not_go_into_the_file_of_another_user(tmp_path, monkeypatch):
+    def refuse(handle, mode):
+        raise PermissionError(errno.EPERM, "not permitted")
+
+    monkeypatch.setattr(os, "fchmod", refuse)
+    write_private(page := tmp_path / "page", "on a file system without modes")
+    monkeypatch.setattr(os, "geteuid", lambda: page.stat().st_uid + 1)
+    with pytest.raises(PermissionError, match="belongs to another user"):
+        write_private(page, "values")
+    assert page.read_text() == "on a file system without modes"
