@@ -47,6 +47,7 @@ from shardkv.tools.inspect.reader import peer_info
 from shardkv.tools.inspect.timeline import Event, events, place_crash
 from shardkv.tools.inspect.verdict import findings, judge
 from shardkv.tools.inspect.verdict_page import traces_of, verdict_page
+from shardkv.user_files import write_private
 
 KEYS = 60
 QUERY_LIMIT_S = 2.0
@@ -207,7 +208,7 @@ def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], proble
     page = replace(
         page, title="A controller goes down and comes back", verdict=word, bad=bool(problems), findings=problems
     )
-    file.write_text(page.html(), encoding="utf-8")
+    write_private(file, page.html())
 
 
 # --- the scenario ----------------------------------------------------------------------------------------------------

@@ -40,6 +40,7 @@ from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import call
 from shardkv.tools.cluster.processes import ProcessError
 from shardkv.tools.fault_names import name_in
+from shardkv.user_files import write_private
 
 FIRST_WRITES_S = 1.0
 """How long the first fault waits for acknowledged writes. A user's workload may not count them."""
@@ -240,5 +241,5 @@ def _why_not(fault: Fault, plan: ChaosPlan) -> str:
 
 
 def _write_report(outcome: ChaosOutcome, folder: Path) -> None:
-    (folder / "report.json").write_text(json.dumps(summary(outcome), indent=1) + "\n", encoding="utf-8")
-    (folder / "report.html").write_text(page(outcome), encoding="utf-8")
+    write_private(folder / "report.json", json.dumps(summary(outcome), indent=1) + "\n")
+    write_private(folder / "report.html", page(outcome))

@@ -11,6 +11,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, put_out, put_table, run, tell, told_to_end
 from shardkv.tools.failure import USAGE, fail
+from shardkv.user_files import open_private, write_private
 
 if TYPE_CHECKING:
     import trio
@@ -167,7 +168,7 @@ def _play(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
     told_to_end()
     folder.mkdir(parents=True, exist_ok=True)
     tell(f"seed {plan.seed}, report in {folder}")
-    with (folder / "history.jsonl").open("w", encoding="utf-8") as file:
+    with open_private(folder / "history.jsonl") as file:
         workload = usual_workload(plan.system, file)
 
         async def work() -> ChaosOutcome:
@@ -181,7 +182,7 @@ def _play(plan: ChaosPlan, folder: Path) -> ChaosOutcome:
 
         outcome = run(work)
     if workload.verdict is not None and workload.verdict.failed:
-        (folder / "history.html").write_text(picture(workload.history(), workload.verdict), encoding="utf-8")
+        write_private(folder / "history.html", picture(workload.history(), workload.verdict))
     return outcome
 
 

@@ -12,6 +12,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, named_object, put_out
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.checker.history import Op
@@ -94,7 +95,7 @@ def check(
     sums = {"verdict": verdict.verdict, "operations": len(ops), "answers": answers, "keys": len(verdict.keys)}
     seconds = time.monotonic() - began
     if html is not None:
-        html.write_text(picture(ops, verdict, str(history)), encoding="utf-8", errors="backslashreplace")
+        write_private(html, picture(ops, verdict, str(history)))
     if as_json:
         failed = [_as_json(key) for key in verdict.failed]
         put_out({**sums, "seconds": round(seconds, 3), "failed": failed, "old_rule": verdict is not today})

@@ -15,6 +15,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, put_out, tell
 from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.powercut.campaign import Recorded, Report
@@ -93,7 +94,7 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
     row = report.as_json()
     for failure in row["failures"]:
         printed = Path(failure["kept"]).parent / "printed"
-        printed.write_text(failure["owed"]["printed"], encoding="utf-8")
+        write_private(printed, failure["owed"]["printed"])
         failure["check"] = f"cd {shlex.quote(failure['kept'])} && {check} < ../printed"
     if as_json:
         put_out(row)

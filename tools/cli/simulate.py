@@ -15,6 +15,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, named_object, put_out, tell
 from shardkv.tools.failure import fail
+from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.swarm.campaign import Report
@@ -97,7 +98,7 @@ def _one(seed: int, invariants: bool, events: bool, html: Path | None, as_json: 
     story = Story(on_line=click.echo if events else None)
     outcome = play(seed, invariants=invariants, story=story.attach)
     if html is not None:
-        html.write_text(story.html(outcome), encoding="utf-8")
+        write_private(html, story.html(outcome))
     _tell(outcome, as_json, always=True)
     sys.exit(_CODES.get(outcome.verdict, 0))
 

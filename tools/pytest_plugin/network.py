@@ -25,6 +25,7 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import is_ours, reproduce, state_if_any, uses
 from shardkv.tools.pytest_plugin.options import given, second_name
+from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.pytest_plugin.network_page import Event
@@ -133,9 +134,9 @@ def _write_events(file: Path, test: str, world: World, events: list[Event]) -> N
     if file.suffix == ".html":
         from shardkv.tools.pytest_plugin.network_page import page
 
-        file.write_text(page(test, world, events), encoding="utf-8")
+        write_private(file, page(test, world, events))
     else:
-        file.write_text("".join(f"{_event_text(*event)}\n" for event in events), encoding="utf-8")
+        write_private(file, "".join(f"{_event_text(*event)}\n" for event in events))
 
 
 def _event_text(kind: str, now: float, source: str, target: str, data: bytes) -> str:

@@ -23,6 +23,7 @@ from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.failure import USAGE, fail, warn
 from shardkv.tools.inspect.scope import scope_of
 from shardkv.tools.inspect.words import Row
+from shardkv.user_files import write_private
 
 SECTIONS = {
     "What happened": {
@@ -171,7 +172,7 @@ def peer_places(given: list[Path]) -> list[Path]:
 def write_page(file: Path, html: str) -> None:
     """Raises `Failure`."""
     try:
-        file.write_text(html, encoding="utf-8", errors="backslashreplace")
+        write_private(file, html)
     except OSError as error:
         fail(f"{file} cannot be written: {error.strerror}", USAGE)
 
