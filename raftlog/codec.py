@@ -209,6 +209,16 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
     return value
 
 
+STORED_ITEMS = MAX_ENTRY_BYTES
+"""The most items in a file, a frame of a file, or a record. Nothing that we store has more than fit into an entry.
+Decoded, an item of one byte can take 70."""
+
+
+def loads_stored(data: bytes) -> Any:
+    """`loads` for what comes from a disk. A right checksum does not say who has written it."""
+    return loads(data, STORED_ITEMS)
+
+
 def _int(value: Any) -> int:
     if type(value) is not int or not 0 <= value < MAX_INT:
         raise CodecError(f"not an integer in range: {shown(value)}")

@@ -22,6 +22,8 @@ PLAIN_VERSION = 2
 """The format of a database without such a record. In format 1, log/ has no second copy of the hard state."""
 
 KEY = b"format"
+_MAX_BYTES = 4096
+"""Of a stamp, and so also the most items in it. Ours have less than 70."""
 
 
 class TooNew(FormatMismatch):
@@ -54,6 +56,12 @@ _WORDS = {
 }
 
 
+def _decoded(payload: bytes) -> Any:
+    if len(payload) > _MAX_BYTES:
+        raise ValueError(f"it has {len(payload)} bytes, at most {_MAX_BYTES}")
+    return cbor2.loads(payload)
+
+
 def write_stamp(txn: WriteTxn, stamp: Stamp) -> None:
     """Write the stamp, in the transaction that creates the database."""
     row = [stamp.version, stamp.engine, stamp.generation, stamp.kind, stamp.cluster]
@@ -67,7 +75,7 @@ def raise_stamp(txn: WriteTxn, version: int) -> None:
         payload = txn.get("meta", KEY)
     except CorruptRecord:
         return
-    if payload is not None and (row := cbor2.loads(payload))[0] < version:
+    if payload is not None and (row := _decoded(payload))[0] < version:
         txn.put("meta", KEY, cbor2.dumps([version, *row[1:]]))
 
 
@@ -77,7 +85,7 @@ def owner_of(txn: ReadTxn) -> int | None:
         payload = txn.get("meta", KEY)
     except CorruptRecord:
         return None
-    return None if payload is None else int(cbor2.loads(payload)[7])
+    return None if payload is None else int(_decoded(payload)[7])
 
 
 _TYPES = (int, str, int, str, bytes, int, int, int)
@@ -90,7 +98,7 @@ def read_stamp(txn: ReadTxn, path: str) -> Stamp:
     if payload is None:
         raise FormatMismatch(f"{path} has no format stamp: it is not a directory of shardkv")
     try:
-        row: Any = cbor2.loads(payload)
+        row = _decoded(payload)
     except (cbor2.CBORDecodeError, ValueError) as error:
         raise FormatMismatch(f"{path} has an unreadable format stamp: {error}") from error
     if not isinstance(row, list) or not row or not isinstance(row[0], int):

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from shardkv.config import MAX_NUM, MAX_SHARDS, shard_of
-from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, is_row, row_hash
+from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, decode_row, is_row, row_hash
 from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import MAX_KEY_BYTES, MAX_VALUE_BYTES, checked_int, decode_entries
-from shardkv.raftlog.codec import CodecError, array, dumps, loads, shown
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, shown
 from shardkv.store.directory import sync_directory
 from shardkv.tools.backup.frames import FrameReader, FrameWriter, begins_with, too_new
 from shardkv.tools.backup.source import ROW
@@ -64,6 +64,10 @@ class ShardHead(NamedTuple):
     changes: int
     time_ms: int
     wall_ms: int
+
+    def on_wall(self, expires_ms: int) -> int:
+        """A time of expiry, moved from the shard's clock to the wall clock."""
+        return max(expires_ms - self.time_ms + self.wall_ms, 1)
 
 
 def checked_head(value: Any) -> ShardHead:
@@ -128,7 +132,7 @@ class BackupReader(FrameReader):
         super().__init__(stream, name, MAGIC, "a backup")
         self._progress = progress
         try:
-            self.header = self._unpack(array(loads(self._header())))
+            self.header = self._unpack(array(loads_stored(self._header())))
         except CodecError as error:
             raise self._bad(f"has an unreadable header: {error}", len(MAGIC)) from error
         self.totals = Totals(self.header, 0, 0, 0, b"")
@@ -156,7 +160,7 @@ class BackupReader(FrameReader):
         try:
             kind, body = self._frame()
             for shard in range(self.header.shards):
-                if kind != b"S" or (head := checked_head(loads(body))).shard != shard:
+                if kind != b"S" or (head := checked_head(loads_stored(body))).shard != shard:
                     raise CodecError(f"shard {shard} must begin here")
                 yield head, []
                 count = _Count(head, self.header.shards)
@@ -169,7 +173,7 @@ class BackupReader(FrameReader):
                     self._progress("checking", len(body))
                 count.check_all()
                 keys, changes = keys + head.rows, max(changes, head.changes)
-            if kind != b"Z" or loads(body) != [self._before.digest()]:
+            if kind != b"Z" or loads_stored(body) != [self._before.digest()]:
                 raise CodecError("the trailer must follow the last shard, and have the SHA-256 of the file")
         except CodecError as error:
             raise self._bad(str(error), at) from error
@@ -201,6 +205,8 @@ class _Count:
                 raise CodecError(f"a key of shard {shard} does not follow the one before")
             if shard_of(key, shards) != shard or not is_row(row, MAX_VALUE_BYTES):
                 raise CodecError(f"not a row of shard {shard}")
+            if row[0] & 0x80 and self._head.on_wall(decode_row(b"", key, row).expires_ms) > _NUMBER_MAX:
+                raise CodecError(f"a key of shard {shard} expires at a time that no clock can show")
             digest = row_hash(key, row)
             self._last = position
             self._size += len(key) + len(row) - VERSION_BYTES

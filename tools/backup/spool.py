@@ -82,7 +82,7 @@ class Spool:
                 continue
             if row[0] & 0x80:
                 version, value, expires_ms = decode_row(b"", key, row)
-                row = encode_row(version, value, max(expires_ms - head.time_ms + head.wall_ms, 1))
+                row = encode_row(version, value, head.on_wall(expires_ms))
                 digest = row_hash(key, row)
                 total.time_ms = max(total.time_ms, head.wall_ms, 1)
             total.rows += 1
