@@ -40,7 +40,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.protocol import Method, Put, checked_int, checked_num, checked_shard, encode_command
 from shardkv.raftlog.authors import own
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
@@ -128,7 +128,7 @@ class Cleanup(NamedTuple):
 
 def unpack_record(value: bytes, fields: int) -> list[Any]:
     """The fields of a record after its format. Raises `CodecError`."""
-    row = array(loads(value))
+    row = array(loads_stored(value))
     if row[:1] != [FORMAT]:
         raise CodecError(f"a record has format {(row or [None])[0]!r:.20}; this program knows format {FORMAT}")
     return array(row, fields + 1)[1:]
@@ -184,7 +184,7 @@ def pack_outcome(outcome: ChangeOutcome) -> bytes:
 
 def unpack_outcome(value: bytes) -> ChangeOutcome:
     """The inverse of `pack_outcome`."""
-    if len(array(loads(value))) == 2:
+    if len(array(loads_stored(value))) == 2:
         return ChangeOutcome(checked_int(unpack_record(value, 1)[0], 0, MAX_NUM, "a number"))
     num, why = unpack_record(value, 2)
     if type(num) is not int or type(why) is not str:

@@ -61,7 +61,7 @@ from typing import Any
 
 import trio
 
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, loads
+from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.state import Leader
@@ -136,7 +136,7 @@ def read_disk_ids(txn: ReadTxn, mode: Mode) -> DiskIds:
     do not need them."""
     try:
         payload = txn.get("meta", KEY)
-        ids = {} if payload is None else _unpacked(loads(payload))
+        ids = {} if payload is None else _unpacked(loads_stored(payload))
     except (CorruptRecord, CodecError) as error:
         if mode is Mode.FORMING:
             raise CorruptLog(f"a new peer may not vote if its record meta/disks is unreadable: {error}") from error

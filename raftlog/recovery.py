@@ -37,6 +37,7 @@ from shardkv.raftlog.codec import (
     CodecError,
     dumps,
     loads,
+    loads_stored,
     unpack_entry,
     unpack_membership,
 )
@@ -275,7 +276,7 @@ def _walk(txn: ReadTxn, start: bytes, found: _Entries) -> bytes | None:
         for key, payload in txn.scan("entries", start):
             index = found.last = int.from_bytes(key, "big")
             try:
-                entry = unpack_entry(loads(payload))
+                entry = unpack_entry(loads_stored(payload))
             except CodecError as error:
                 found.bad.append(Finding("entries", key, str(error)))
                 continue

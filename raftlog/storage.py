@@ -37,7 +37,7 @@ from shardkv.raftlog.codec import (
     array,
     dumps,
     dumps_plain,
-    loads,
+    loads_stored,
     pack_entry,
     pack_hard_state,
     pack_log_id,
@@ -167,7 +167,7 @@ def _read(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
     if payload is None:
         raise CorruptLog(f"record meta/{key.decode()} is missing")
     try:
-        return unpack(loads(payload))
+        return unpack(loads_stored(payload))
     except CodecError as error:
         raise CorruptRecord("meta", key, str(error)) from error
 
@@ -204,7 +204,7 @@ def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
         try:
             payload = txn.get(table, key)
             if payload is not None:
-                found.append(unpack_hard_state(loads(payload)))
+                found.append(unpack_hard_state(loads_stored(payload)))
         except CodecError as error:
             wrong.append(CorruptRecord(table, key, str(error)))
         except CorruptRecord as error:
@@ -320,7 +320,7 @@ def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None
     stop = None if last is None else index_key(last + 1)
     for key, payload in txn.scan("entries", index_key(first), stop):
         try:
-            entry = unpack_entry(loads(payload))
+            entry = unpack_entry(loads_stored(payload))
         except CodecError as error:
             raise CorruptRecord("entries", key, str(error)) from error
         if index_key(entry.id.index) != key:
@@ -355,7 +355,7 @@ def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
 def journal_record(key: bytes, payload: bytes) -> JournalRecord:
     """Decode a line of the journal. Raises `CorruptRecord`."""
     try:
-        row = array(loads(payload))
+        row = array(loads_stored(payload))
         time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
         if type(name) is not str:
             raise CodecError(f"not a name: {name!r:.40}")
@@ -457,7 +457,7 @@ def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
         payload = txn.get("entries", index_key(at.index))
     except CorruptRecord as error:
         raise CorruptLog(str(error)) from error  # while a peer runs, `CorruptRecord` means state/
-    kept = payload is not None and unpack_entry(loads(payload)).id == at
+    kept = payload is not None and unpack_entry(loads_stored(payload)).id == at
     kept = kept or base == at
     write_base(txn, at, membership)
     txn.delete_range("entries", b"", index_key(at.index + 1) if kept else None)

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, loads_stored, shown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
@@ -844,7 +844,7 @@ def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
 
 def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
     """Decode the entries of a chunk. Raises `CodecError`, also if the positions do not ascend."""
-    items = array(loads(data)) if data else []
+    items = array(loads_stored(data)) if data else []
     if len(items) % 2 or any(type(item) is not bytes for item in items):
         raise CodecError("a chunk must be an array of positions and payloads")
     positions = items[::2]

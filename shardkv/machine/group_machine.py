@@ -66,7 +66,7 @@ from shardkv.protocol import (
     pack_summary,
 )
 from shardkv.raftlog import features, sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import mypyc_attr
 from shardkv.raftlog.sessions import BadSession, decode_session
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
@@ -358,7 +358,7 @@ def stored_shards(txn: ReadTxn) -> int | None:
     if payload is None:
         return None
     try:
-        version, shards = array(loads(payload), 2)
+        version, shards = array(loads_stored(payload), 2)
         if version != FORMAT:
             raise FormatMismatch(f"the group's tables have format {version!r:.20}; this is format {FORMAT}")
         return checked_int(shards, 1, MAX_SHARDS, "the number of shards")
@@ -370,7 +370,7 @@ def stored_epoch(txn: ReadTxn) -> int:
     """The highest epoch of the controllers that have sent a command (`shardkv.protocol.in_epoch`)."""
     payload = txn.get(GROUP, _EPOCH_KEY)
     try:
-        return 0 if payload is None else checked_int(loads(payload), 1, MAX_EPOCH, "an epoch")
+        return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")
     except CodecError as problem:
         raise CorruptRecord(GROUP, _EPOCH_KEY, str(problem)) from problem
 

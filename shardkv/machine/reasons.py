@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Any
 
 from shardkv.protocol import WOULD_HAVE, Code, error
-from shardkv.raftlog.codec import dumps, loads
+from shardkv.raftlog.codec import dumps, loads_stored
 
 
 class Reason(IntEnum):
@@ -60,4 +60,4 @@ def in_words(reply: list[Any]) -> list[Any]:
 
 def worded(reply: bytes) -> bytes:
     """The same for an encoded reply. Its second byte is its code, so nearly none is decoded."""
-    return dumps(in_words(loads(reply))) if reply[1:2] in _ENCODED_CODES else reply
+    return dumps(in_words(loads_stored(reply))) if reply[1:2] in _ENCODED_CODES else reply

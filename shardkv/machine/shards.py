@@ -41,7 +41,7 @@ from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.store.engine import CorruptRecord, FormatMismatch
 from shardkv.store.records import u16
 
@@ -316,7 +316,7 @@ def decode_record(shard: int, payload: bytes) -> ShardRecord:
         if state is State.STAGING:
             return record._replace(position=tail)
         if state in (State.FROZEN, State.DELETED):
-            gid, addresses = array(loads(tail), 2)
+            gid, addresses = array(loads_stored(tail), 2)
             return record._replace(gid=gid, addresses=tuple(array(addresses)))
     except (StructError, ValueError, CodecError) as error:
         raise CorruptRecord(SHARDS, key, str(error)) from error

@@ -19,7 +19,7 @@ import trio
 from shardkv.peer.members import GroupMembers, checked_address, members_at
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.member_rules import is_stranger
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
@@ -42,7 +42,7 @@ class AddressBook:
         self.controllers = settings.controllers
         """For a peer of a shard group."""
         with suppress(OSError, CodecError):  # all of it can be learned again
-            self._load(loads(self._file.read_bytes()))
+            self._load(loads_stored(self._file.read_bytes()))
 
     def set_controllers(self, addresses: Sequence[str]) -> None:
         """The controllers are here now."""

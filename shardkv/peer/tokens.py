@@ -19,7 +19,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.standing import Standing
 from shardkv.peer.status import UNHEARD_S
 from shardkv.protocol import checked_int
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
 from shardkv.replies import Reply
 
@@ -85,7 +85,7 @@ class TokenWatch:
     async def run(self, trouble: Callable[[str], None]) -> None:
         """Ask for the list again and again, for ever. `trouble` is told when it gets too old, and when it is new again."""
         with suppress(OSError, CodecError):  # without a list nobody but the operator and the peers gets in
-            self._take(checked_grants(loads(self._file.read_bytes())))
+            self._take(checked_grants(loads_stored(self._file.read_bytes())))
         told = False
         while True:
             why = await self._ask()

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from shardkv.raftlog.codec import loads, unpack_entry
+from shardkv.raftlog.codec import loads_stored, unpack_entry
 from shardkv.raftlog.storage import index_key, read_base
 from shardkv.raftlog.types import Entry
 from shardkv.store.directory import DATA_FILE, LOCK_FILE, OWNER_FILE
@@ -112,7 +112,7 @@ class LogTail:
                 payload = txn.get("entries", index_key(index))
             except CorruptRecord:
                 break
-            if payload is not None and unpack_entry(loads(payload)).id.term == self._seen[index]:
+            if payload is not None and unpack_entry(loads_stored(payload)).id.term == self._seen[index]:
                 break
             first = index
         return first

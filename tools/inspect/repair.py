@@ -33,7 +33,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
-from shardkv.raftlog.codec import CodecError, dumps, loads, unpack_entry
+from shardkv.raftlog.codec import CodecError, dumps, loads_stored, unpack_entry
 from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.storage import (
     EMPTY,
@@ -278,7 +278,7 @@ def _entry(found: Survey, key: bytes, payload: bytes | None) -> str:
     if payload is None:
         return "its checksum is wrong"
     try:
-        at = unpack_entry(loads(payload)).id
+        at = unpack_entry(loads_stored(payload)).id
     except CodecError as error:
         return str(error)
     if at.index != index:
@@ -382,7 +382,7 @@ def _finish_log(txn: WriteTxn, plan: RepairPlan, survey: Survey, summary: Row) -
     hard = plan.hard
     if plan.way not in SAFE:
         last = txn.last("entries")
-        ends = plan.base[0] if last is None else unpack_entry(loads(last[1])).id
+        ends = plan.base[0] if last is None else unpack_entry(loads_stored(last[1])).id
         hard = replace(hard, log_end=ends, highest=max(hard.highest, hard.recover_to, ends))
     write_hard(txn, hard)
     write_base(txn, *plan.base)

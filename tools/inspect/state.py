@@ -20,7 +20,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.reasons import worded
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.protocol import MAX_KEY_BYTES
-from shardkv.raftlog.codec import CodecError, loads
+from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
 from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, Sessions, counters, decode_session
 from shardkv.raftlog.storage import (
@@ -353,7 +353,7 @@ def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
     value: Any = data.hex() if in_hex else shown(data, len(data))
     if now.is_controller and not in_hex:
         with suppress(CodecError):
-            value = plain(loads(data))  # a record of the configuration
+            value = plain(loads_stored(data))  # a record of the configuration
     expiry = {"expires_ms": expires_ms} if expires_ms else {}
     return {"version": version, "bytes": len(data), "value": value, **expiry}
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from shardkv.peer.tokens import FILE, Grant, checked_grants
 from shardkv.raftlog import authors
-from shardkv.raftlog.codec import CodecError, loads
+from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
 
 _WORDS = {
@@ -42,5 +42,5 @@ def token_name(token: bytes | None, directory: Path, earlier: Iterable[Grant] = 
 @lru_cache(maxsize=64)
 def _names(file: Path, changed_ns: int) -> dict[bytes, str]:
     with suppress(OSError, CodecError):
-        return {token_id(grant.verifier): grant.name for grant in checked_grants(loads(file.read_bytes()))}
+        return {token_id(grant.verifier): grant.name for grant in checked_grants(loads_stored(file.read_bytes()))}
     return {}

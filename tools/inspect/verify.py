@@ -18,7 +18,7 @@ from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
 from shardkv.protocol import MAX_KEY_BYTES
-from shardkv.raftlog.codec import MAX_INT, CodecError, loads, unpack_entry
+from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
 from shardkv.raftlog.sessions import counters, tally
 from shardkv.raftlog.storage import (
     EMPTY,
@@ -188,7 +188,7 @@ def _what_it_was(kind: str, table: str, record: bytes) -> str:
     if table != "entries":
         return text
     try:
-        entry = unpack_entry(loads(payload))
+        entry = unpack_entry(loads_stored(payload))
     except CodecError:
         return f"{text}, which cannot be decoded"
     return f"{text}: what is left reads as {position(entry.id)}, {entry.kind.name.lower()}"

@@ -17,7 +17,7 @@ from shardkv.ctrler.controller import server_names
 from shardkv.peer.first_format import state_tables_of
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog import storage
-from shardkv.raftlog.codec import CodecError, array, loads, unpack_membership
+from shardkv.raftlog.codec import CodecError, array, loads, loads_stored, unpack_membership
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import ZERO, EntryKind, LogId, Member, Membership, Mode
 from shardkv.store.engine import ReadTxn, StoreError
@@ -235,7 +235,7 @@ def _count_shards(peers: Mapping[int, list[_OldPeer]], configs: list[ShardConfig
     for peer in (peer for gid, some in peers.items() if gid for peer in some):
         with suppress(*_DAMAGE):
             if peer.state is not None and (stored := peer.state.get("group", b"format")) is not None:
-                counts.setdefault(array(loads(stored), 2)[1], peer.name)
+                counts.setdefault(array(loads_stored(stored), 2)[1], peer.name)
     if len(counts) > 1:
         listed = ", ".join(f"{where} has {number}" for number, where in counts.items())
         raise ClusterError(f"the numbers of shards differ, so nothing was changed: {listed}")
@@ -256,7 +256,7 @@ def _configuration(text: str | bytes) -> ShardConfig:
 
 def _read_configurations(store: OldShard) -> tuple[list[PastConfig], list[PastConfig]]:
     """Those that have been in force, and the one that a running change leads to, if there is one."""
-    records = {key.decode(): array(loads(row[8:]))[1:] for key, row in store.rows()}
+    records = {key.decode(): array(loads_stored(row[8:]))[1:] for key, row in store.rows()}
     current = _configuration(records["current"][0]).num if "current" in records else 0
     pasts = [
         PastConfig(_configuration(record[0]), *record[1:])

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import NOBODY
 from shardkv.machine.versioned import HASH_MODULUS, row_hash
-from shardkv.raftlog.codec import CodecError, array, loads
+from shardkv.raftlog.codec import CodecError, array, loads, loads_stored
 from shardkv.raftlog.machine import Operation
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.records import prefix_stop, u64
@@ -217,7 +217,7 @@ def _stored_shard(state: ReadTxn, key: bytes, payload: bytes) -> OldShard:
     scope, tail = key + incarnation, payload[_RECORD.size :]
     shard = OldShard(kind, int.from_bytes(num), Totals(rows, int.from_bytes(digest)), state, scope)
     shard.position = tail if kind == STAGING else b""
-    shard.target = array(loads(tail), 2)[0] if kind == FROZEN else NOBODY
+    shard.target = array(loads_stored(tail), 2)[0] if kind == FROZEN else NOBODY
     sessions = 0
     for name, record in state.scan("sessions", scope, prefix_stop(scope)):
         if name == scope:
