@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from io import BytesIO
+from itertools import takewhile
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from shardkv.client.router import Routing, decode_routing, encode_routing
-from shardkv.config import ShardConfig
+from shardkv.config import ShardConfig, shard_of
 from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_row, row_hash
 from shardkv.peer.metrics import request_line
 from shardkv.peer.tokens import checked_grants
 from shardkv.protocol import (
+    MAX_VALUE_BYTES,
     AddStep,
     AppendStep,
     Check,
@@ -70,7 +73,9 @@ from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.tools.backup import file as backup
 from shardkv.tools.backup import frames as file_frames
+from shardkv.tools.backup.spool import Spool
 from shardkv.tools.checker.history import BadHistory, Op, to_line
 from shardkv.tools.checker.history_file import read_any
 from shardkv.tools.checker.linearizability import VersionedModel
@@ -270,6 +275,38 @@ def _export(data: bytes) -> None:
             pass
 
 
+def _backup(data: bytes) -> None:
+    """Frames, each as its kind and its body, are restored into three shards. Lengths and checksums are added. So are the
+    trailer's hash and, after "s" in place of "S", the totals of the shard's rows: no fuzzer finds those."""
+    file = BytesIO()
+    writer = file_frames.FrameWriter(file, backup.MAGIC)
+    parts = [(part[:1], part[1:]) for part in data.split(NEXT) if part]
+    for at, (kind, body) in enumerate(parts):
+        if kind == b"s":
+            pages = [page for _, page in takewhile(lambda part: part[0] == b"P", parts[at + 1 :])]
+            writer._frame(b"S", _with_totals(body, pages))
+        else:
+            writer._frame(kind, dumps([writer._sha.digest()]) if (kind, body) == (b"Z", b"") else body)
+    file.seek(0)
+    with closing(Spool(backup.BackupReader(file, "it"), 3, lambda: AT.time_ms)) as keys:
+        for shard in range(keys.shards):
+            summary, rows = keys.summary(shard), list(keys.rows(shard, b""))
+            assert summary.rows == len(rows)
+            assert all(is_row(row, MAX_VALUE_BYTES) for _, row in rows), "a group would refuse this row"
+            decode_command(encode_command(Install(shard, 1, summary)))
+
+
+def _with_totals(head: bytes, pages: list[bytes]) -> bytes:
+    try:
+        shard, _, _, _, *rest = array(loads(head), 7)
+        rows = [(position[1:], row) for page in pages for position, row in decode_entries(page)]
+    except CodecError:
+        return head
+    size = sum(len(key) + len(row) - VERSION_BYTES for key, row in rows)
+    digest = sum(row_hash(key, row) for key, row in rows) % HASH_MODULUS
+    return dumps([shard, len(rows), size, digest.to_bytes(16, "big"), *rest])
+
+
 def _records(data: bytes) -> None:
     """A peer starts from these payloads of `RECORDS`, whose checksums fit. Empty ones are missing. If it starts, the
     next start must find nothing to repair."""
@@ -341,6 +378,15 @@ def _export_example() -> bytes:
     return file.getvalue()
 
 
+def _backup_example(expires_ms: int = 1 << 41) -> bytes:
+    """Two shards. The first has a key that expires."""
+    keys = [key for key in (b"a", b"b", b"c", b"d", b"e", b"f") if shard_of(key, 2) == 0]
+    header = [1, bytes(16), 2, 3, 4, [1, 1, 3], [["name", bytes(32), 1, 5]]]
+    pages = [[b"\0" + keys[0], encode_row(1, b"value", 0)], [b"\0" + keys[1], encode_row(2, b"", expires_ms)]]
+    first, second = (b"s" + dumps([shard, 0, 0, b"", 1 << 42, 1 << 33, 1 << 40]) for shard in range(2))
+    return NEXT.join([b"H" + dumps(header), first, *(b"P" + dumps(page) for page in pages), second, b"Z"])
+
+
 def _frame_examples() -> list[bytes]:
     hello, welcome = (
         frames.Hello(frames.Kind.CLIENT, bytes(16), 1),
@@ -408,6 +454,7 @@ TARGETS = {
         ],
     ),
     "exports": Target(_export, (StoreError,), [_export_example()]),
+    "backups": Target(_backup, (StoreError,), [_backup_example()]),
     "records": Target(_records, (StoreError,), [NEXT.join(map(dumps, RECORDS.values()))]),
     "data_files": Target(_data_file, (StoreError,), [_data_file_example(2), _data_file_example(4)]),
     "certificates": Target(
@@ -419,6 +466,7 @@ TARGETS = {
 FINDINGS: dict[str, list[bytes]] = {
     "frames": [b"\x01\x87DSKVR\x82\x05\x04\x00`@@@", b"\x00\x8aDSKVR\x82\x05\x05\x02@@\x00\x00\x00@@"],
     "commands": [b"\x05\x83\x00\x80\x80"],
+    "backups": [_backup_example((1 << 64) - 1)],
     "data_files": [_data_file_example(1 << 50)],
 }
 """Input that is hard to get right, by target. The tests read all of it."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tracemalloc
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shardkv.raftlog.codec import dumps
+from shardkv.raftlog.codec import STORED_ITEMS, dumps, head
 from tests.fuzz import odd_values
 from tests.fuzz.targets import FINDINGS, NEXT, RECORDS, TARGETS, check
 from tests.test_readme import ROOT
@@ -37,6 +38,18 @@ def test_a_changed_example_is_read_or_refused(data: st.DataObject) -> None:
 
 def test_values_of_wrong_types_are_refused() -> None:
     assert len([*odd_values.decoded(), *odd_values.served()]) > 2000
+
+
+@pytest.mark.parametrize("wide", RECORDS, ids=str)
+def test_a_start_decodes_no_record_of_too_many_items(wide: object) -> None:
+    items = head(4, STORED_ITEMS) + b"\x80" * STORED_ITEMS
+    data = NEXT.join(items if key == wide else dumps(value) for key, value in RECORDS.items())
+    tracemalloc.start()
+    try:
+        check(TARGETS["records"], data)
+        assert tracemalloc.get_traced_memory()[1] < 20 * len(items), "decoded, they take 60 times their size"
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.slow

@@ -6,13 +6,16 @@ from contextlib import closing
 
 import pytest
 
-from shardkv.config import shard_of
+from shardkv.config import MAX_NUM, shard_of
 from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
-from shardkv.protocol import encode_entries
+from shardkv.peer.tokens import NAME_MAX, TOKENS_MAX, Grant
+from shardkv.protocol import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES, encode_entries
+from shardkv.raftlog.codec import STORED_ITEMS, head
+from shardkv.raftlog.net.access import Role
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
-from shardkv.tools.backup.file import BackupReader, BackupWriter, Header, NewBackup, ShardHead
-from shardkv.tools.backup.frames import BadFile
+from shardkv.tools.backup.file import MAGIC, BackupReader, BackupWriter, Header, NewBackup, ShardHead
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.failure import Failure
 
@@ -110,6 +113,30 @@ def test_right_checksums_do_not_hide_wrong_shards(shards, spoil, why):
 
     with pytest.raises(BadFile, match=why):
         reader(made(write)).verify()
+
+
+def test_the_largest_header_and_pages_that_can_be_written_are_read():
+    tokens = (Grant("\U0001f511" * NAME_MAX, bytes(32), Role.ADMIN, 1 << 62),) * TOKENS_MAX
+    header, stream = Header(bytes(16), 1, MAX_NUM, WALL_MS, (9, 9, 9), tokens), io.BytesIO()
+    rows = [(b"%04d" % n, encode_row(1, bytes(600), WALL_MS + MAX_TTL_MS)) for n in range(MAX_COPY_ROWS)]
+    largest = (b"z" * MAX_KEY_BYTES, encode_row(1, bytes(MAX_VALUE_BYTES), WALL_MS))
+    writer = BackupWriter(stream, header)
+    write_shard(writer, 0, [*rows, largest], sent=[])
+    for page in (rows, [largest]):
+        writer.page(encode_entries([(b"\0" + key, row) for key, row in page]))
+    writer.end()
+    assert reader(stream.getvalue()).verify()[:2] == (header, MAX_COPY_ROWS + 1)
+
+
+@pytest.mark.parametrize("kind", [b"H", b"S", b"P", b"Z"])
+def test_a_frame_of_too_many_items_is_not_decoded(kind):
+    stream, frames = io.BytesIO(), FrameReader(io.BytesIO(made()), "it", MAGIC, "a backup")
+    writer = FrameWriter(stream, MAGIC)
+    while (frame := frames._frame())[0] != kind:
+        writer._frame(*frame)
+    writer._frame(kind, head(4, STORED_ITEMS) + b"\x80" * STORED_ITEMS)
+    with pytest.raises(BadFile, match=f"more than {STORED_ITEMS} items"):
+        reader(stream.getvalue()).verify()
 
 
 def test_a_later_format_is_not_called_damaged(monkeypatch):
