@@ -328,7 +328,7 @@ RAFT = (
             ),
             Edit(
                 "shardkv.raftlog.storage",
-                "    kept = payload is not None and unpack_entry(loads(payload)).id == at",
+                "    kept = payload is not None and unpack_entry(loads_stored(payload)).id == at",
                 "    kept = payload is not None",
             ),
         ),
