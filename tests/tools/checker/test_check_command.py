@@ -37,6 +37,7 @@ def test_json_and_html(tmp_path: Path) -> None:
     file = tmp_path / "h.jsonl"
     file.write_text(ILLEGAL, encoding="utf-8")
     code, output = run(str(file), "--json", "--html", str(tmp_path / "why.html"))
+    assert (tmp_path / "why.html").stat().st_mode & 0o777 == 0o600
     found = json.loads(output)
     assert code == 1 and found["verdict"] == "illegal" and found["operations"] == 3
     assert found["failed"][0]["explained"] == 2 and len(found["failed"][0]["stuck"]) == 1

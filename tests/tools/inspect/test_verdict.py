@@ -340,6 +340,7 @@ def test_a_folder_is_fine(tmp_path: Path) -> None:
     with shardkv.open_sync(tmp_path / "folder") as kv:
         kv.put("key", b"value")
     code, out, _ = run(tmp_path / "folder", "--html", tmp_path / "page.html")
+    assert (tmp_path / "page.html").stat().st_mode & 0o777 == 0o600
     assert code == 0 and out.startswith("Fine") and "Fine" in Seen((tmp_path / "page.html").read_text()).words
 
 
