@@ -48,11 +48,20 @@ class WrongServer(CallFailed):
         super().__init__(text, sent=False)
 
 
-class Denied(CallFailed):
-    """The server does not accept this client's token, or wants one; it took nothing."""
+class TurnedAway(CallFailed):
+    """The server is there, but one side has refused the other in the handshake. Never tell this as silence."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text, sent=False)
+
+
+def was_turned_away(error: BaseException | None) -> bool:
+    """Whether this error, or one of its causes, is a `TurnedAway`."""
+    return error is not None and (isinstance(error, TurnedAway) or was_turned_away(error.__cause__))
+
+
+class Denied(TurnedAway):
+    """The server does not accept this client's token, or wants one; it took nothing."""
 
 
 class TooLong(CallFailed):
@@ -62,11 +71,8 @@ class TooLong(CallFailed):
         super().__init__(text, sent=False)
 
 
-class Untrusted(CallFailed):
+class Untrusted(TurnedAway):
     """The caller does not accept the server's certificate, and sent nothing. The operator may replace it at any time."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text, sent=False)
 
 
 class Request(Protocol):

@@ -32,6 +32,7 @@ from shardkv.raftlog.net.base import (
     Denied,
     StillOut,
     TooLong,
+    TurnedAway,
     Untrusted,
     WrongServer,
     contained,
@@ -556,7 +557,7 @@ class TcpRpcClient:
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
                 await self._talk(connection, stream)
         except HandshakeRefused as refused:
-            why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer)
+            why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer, TurnedAway)
         except WrongCertificate as error:
             why, failure = str(error), Untrusted
         except (OSError, ValueError) as error:

@@ -6,6 +6,7 @@ from __future__ import annotations
 import hmac
 import os
 import socket
+import ssl
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -32,6 +33,8 @@ CONNECT_S = 2.0
 SILENCE_S = 3.0
 """A caller closes its connection if the other side does not acknowledge data for this long. Linux would retry for
 minutes, at longer and longer intervals. A new connection works as soon as the network does."""
+NO_TLS = bytes((21, 3, 3, 0, 2, 2, 40))
+"""What a server without a certificate answers to TLS: a record with the fatal alert handshake_failure (RFC 8446, 6)."""
 RECEIVE_BYTES = 64 << 10
 ITEM_OVERHEAD_BYTES = 64
 """How many bytes an item counts in a queue in addition to its own, so that many small items reach the limit too."""
@@ -99,6 +102,11 @@ async def dial(address: Address, hello: Hello, token: Token | None = None) -> tu
             done = True
         except (trio.BrokenResourceError, FrameError) as error:
             raise ConnectionError(f"no handshake: {error}") from error
+        except ConnectionError as error:
+            if isinstance(error.__cause__, ssl.SSLError) and "ALERT_HANDSHAKE_FAILURE" in str(error.__cause__):
+                way = "begin the token as `shardkv token add` has printed it, without `tls:`"
+                raise HandshakeRefused(f"this server has no TLS: {way}", Answer.DENIED) from error
+            raise
         finally:
             if not done:
                 raw.socket.close()

@@ -50,7 +50,7 @@ from shardkv.raftlog.net.frames import (
     in_parts,
 )
 from shardkv.raftlog.net.newcomers import STRANGER, Newcomer, Newcomers
-from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Outbox, Troubles, receive, tune
+from shardkv.raftlog.net.tcp_link import NO_TLS, RECEIVE_BYTES, Outbox, Troubles, receive, tune
 from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 
@@ -661,6 +661,7 @@ class TcpServer:
 
     async def _begin_tls(self, raw: trio.SocketStream, newcomer: Newcomer, token: bytes) -> TlsStream:
         if self._certificate is None:
+            await raw.send_all(NO_TLS)
             raise FrameError("it wants TLS, and this server has no certificate")
         known = self._access is not None and self._access.find(token) is not None
         queue = await newcomer.wait_for_tls(token if known else STRANGER)

@@ -432,7 +432,7 @@ def make_client(
             control.likely_leader = control.other_than(control.likely_leader)
         return routing
 
-    router: Router = Router(rpc, query, rng, lambda: control.why)
+    router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal)
     control.peers = router.peers
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
 

@@ -25,7 +25,7 @@ import trio
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, WrongServer
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, TurnedAway, WrongServer
 from shardkv.replies import code_in, leader_in, reason_in, reply_array
 
 ATTEMPT_S = 1.0
@@ -162,6 +162,8 @@ class GroupCaller:
         self.denied: dict[str, str] = {}
         """Peers that did not accept this client's token, and what they said. If all refuse it, calls raise `Refused`. A
         single peer may not know a new token yet."""
+        self._turned_away: dict[str, TurnedAway] = {}
+        """Peers whose last handshake was refused by either side, since the group's last reply."""
         self.given_up = 0
         """How many attempts were cancelled since the last reply, when theirs was late."""
         self._attempts = 0
@@ -170,6 +172,11 @@ class GroupCaller:
         self._lines = (self._line, self._session_line)
         self.is_crowded = False
         """Whether a caller with many calls should `wait_turn` before its next attempt."""
+
+    def refusal(self) -> str:
+        """Why the group does not reply, if a refusal is among the reasons; otherwise ""."""
+        refusals = [str(failed) for failed in self._turned_away.values()]
+        return self.why if self.why in refusals else "".join(f"{one}; last: {self.why}" for one in refusals[:1])
 
     async def wait_turn(self, *, in_session: bool = False) -> None:
         """Wait until an attempt ends, after those who wait already. The caller must then make its attempt at once: the
@@ -236,7 +243,8 @@ class GroupCaller:
 
     def replied(self, server: str, method: int, seconds: float) -> None:
         """A peer has answered a request after this time."""
-        if self.wrong_servers or self.denied:
+        if self.wrong_servers or self.denied or self._turned_away:
+            self._turned_away.clear()
             self.wrong_servers.pop(server, None)
             self.denied.pop(server, None)
         self.given_up = 0
@@ -278,11 +286,15 @@ class GroupCaller:
             answer = reply_array(await reply)
             self.wrong_servers.pop(server, None)
             self.denied.pop(server, None)
+            self._turned_away.pop(server, None)
         except StillOut:
             raise
         except TooLong as failed:
             return Attempt([int(Code.REFUSED), str(failed)], False, "")
         except CallFailed as failed:
+            self._turned_away.pop(server, None)
+            if isinstance(failed, TurnedAway):
+                self._turned_away[server] = failed
             if isinstance(failed, WrongServer):
                 self.wrong_servers[server] = str(failed)
             if denied := isinstance(failed, Denied):
@@ -374,6 +386,8 @@ class GroupCaller:
                 attempt_s = next_attempt_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
         error = Maybe if effect and uncertain else Unavailable
+        for failed in self._turned_away.values():
+            raise error(f"calls to group {self.gid} were refused for {deadline_s:g} s: {self.refusal()}") from failed
         raise error(f"group {self.gid} did not answer in {deadline_s:g} s; last: {self.why}")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:

@@ -123,7 +123,7 @@ UNSERVED = "no group serves its shard"
 
 class Router:
     """The knowledge that all calls of a client share. `query` asks the controllers until they reply. `why` says why
-    this takes long."""
+    this takes long, and `refusal` is their `GroupCaller.refusal`."""
 
     def __init__(
         self,
@@ -131,9 +131,11 @@ class Router:
         query: Callable[[], Awaitable[Routing]],
         rng: Random,
         why: Callable[[], str] = lambda: "no answer yet",
+        refusal: Callable[[], str] = str,
     ) -> None:
         self.rpc = rpc
         self.why = why
+        self.refusal = refusal
         self.rng = rng
         self._query = query
         self._routing: Routing | None = None
@@ -340,7 +342,7 @@ class GroupFinder:
     def __init__(self, router: Router, of: bytes | int) -> None:
         self.router = router
         self.shard = -1
-        self._why = ""
+        self._why = self._refusal = ""
         self._of = of
         self._failures = 0
         self._refusals = 0
@@ -405,7 +407,8 @@ class GroupFinder:
     async def silent(self, group: GroupCaller) -> None:
         """A group did not reply. When all its peers were silent, the controllers are asked: the group may have left."""
         self._failures += 1
-        self._why = f"group {group.gid} is silent: {group.why}"
+        self._refusal = group.refusal()
+        self._why = self._refusal or f"group {group.gid} is silent: {group.why}"
         await trio.sleep(group.pause(self._failures))
         if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
             self._turn()
@@ -450,7 +453,9 @@ class GroupFinder:
 
     def timeout_text(self, deadline_s: float | None) -> str:
         """The error's text at the deadline."""
-        why = self._why
+        why = self.router.refusal() if self.shard < 0 else self._why
+        if why and (self.shard < 0 or why == self._refusal):
+            return f"refused for {deadline_s} s: {why}"
         if self.shard < 0:
             why = f"the controllers are silent: {self.router.why()}"
         elif not why:
