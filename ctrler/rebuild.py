@@ -29,6 +29,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name
 from shardkv.protocol import Code, ListShards, encode_command
+from shardkv.raftlog.net.base import was_turned_away
 from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, reason_of
 
@@ -259,8 +260,9 @@ class Rebuild:
             try:
                 await raise_group(group, self._level, GROUP_S)
                 found[gid] = await holdings(GroupInEpoch(group, epoch))
-            except Unavailable:
-                pass
+            except Unavailable as error:
+                if was_turned_away(error):
+                    refusals.append(Refused(str(error)))
             except Refused as refusal:
                 refusals.append(refusal)
 

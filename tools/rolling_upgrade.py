@@ -75,7 +75,9 @@ def _obstacles(rows: Sequence[PeerRow]) -> str:
     """The peers that are not known to offer the level, and why; "" if there are none."""
     names: dict[str, list[str]] = {}
     for row in rows:
-        if "role" not in row:
+        if row["denied"]:
+            names.setdefault(f"no access ({row['denied']}) to", []).append(row["name"])
+        elif "role" not in row:
             names.setdefault("no answer from", []).append(row["name"])
         elif row["level_max"] < LEVEL:
             names.setdefault(f"version {row['version']} still runs on", []).append(row["name"])

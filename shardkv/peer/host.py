@@ -172,6 +172,8 @@ class _Host:
         status: HostStatus = {}
         if self._tokens is not None:
             status["controllers_unheard_s"] = round(self._tokens.unheard_s(), 3)
+            if refusal := self._replica.to_controllers.refusal():
+                status["refusal"] = refusal
         if self._free_bytes is not None:
             status["free_bytes"] = self._free_bytes
         return status

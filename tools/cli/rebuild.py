@@ -119,11 +119,14 @@ async def _rebuild(
     from shardkv.ctrler import api
     from shardkv.ctrler.rebuild import GROUP_S
     from shardkv.errors import Maybe, Unavailable
+    from shardkv.raftlog.net.base import was_turned_away
 
     limit = deadline or REBUILD_DEADLINE_S
     try:
         await client.query(deadline_s=min(limit, ANSWER_S))
     except Unavailable as silence:
+        if was_turned_away(silence):
+            raise
         fail(f"{silence}. A rebuild needs new controllers that run: see `shardkv ctrl renew`", UNREACHABLE)
     tell("asking the groups for their shards")
     try:

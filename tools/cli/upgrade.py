@@ -50,6 +50,7 @@ def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool)
 
 def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     """Returns the level, and whether it has risen."""
+    from shardkv.raftlog.net.base import was_turned_away
     from shardkv.raftlog.types import LEVEL
     from shardkv.tools.cluster.settings import need_manifest
     from shardkv.tools.rolling_upgrade import NotUpgraded, raise_level, stored_level
@@ -60,7 +61,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     except NotUpgraded as obstacle:
         fail(str(obstacle), NEGATIVE)
     except Failure as failure:
-        if connect is not None or failure.exit_code != UNREACHABLE:
+        if connect is not None or failure.exit_code != UNREACHABLE or was_turned_away(failure):
             raise
         with one_line_errors():
             (level, by_settings), raised = stored_level(folder, need_manifest(folder)), False

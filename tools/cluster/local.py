@@ -601,6 +601,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if not self.manifest.local:
             address = (await self.present_addresses()).get(name) or self.address(name)
             if not await self._ask_to_end(address):
+                await self._require_ended({name: address})
                 raise ClusterError(f"{name} does not answer at {address}")
             async with network(self.manifest.cluster, self.manifest.token) as rpc:
                 with trio.move_on_after(END_S):  # so that it can be started again at once

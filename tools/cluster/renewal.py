@@ -20,6 +20,7 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import settings_file
 from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.net.base import was_turned_away
 from shardkv.raftlog.types import FIRST_LEVEL, NEAR
 from shardkv.store.directory import has_owner
 from shardkv.store.engine import StoreError
@@ -80,11 +81,16 @@ def are_lost(cluster: LocalCluster) -> bool:
 async def refuse_if_working(manifest: Manifest) -> None:
     """Raise `WrongCall` if the controllers answer with a configuration."""
     async with network(manifest.cluster, manifest.token) as rpc:
-        with suppress(Unavailable):
-            if num := (await controller_client(rpc, manifest.controllers).query(deadline_s=ASK_S)).num:
-                raise WrongCall(
-                    f"the controllers work, and have configuration {num}: for one lost disk, use `shardkv peer replace`"
-                )
+        try:
+            num = (await controller_client(rpc, manifest.controllers).query(deadline_s=ASK_S)).num
+        except Unavailable as error:
+            if was_turned_away(error):  # they may work
+                raise
+            return
+    if num:
+        raise WrongCall(
+            f"the controllers work, and have configuration {num}: for one lost disk, use `shardkv peer replace`"
+        )
 
 
 async def renew_controllers(cluster: LocalCluster, addresses: Sequence[str] = ()) -> list[Path]:

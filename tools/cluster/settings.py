@@ -289,8 +289,9 @@ def _variables_token() -> Token | None:
 
 
 def operators_token() -> Token:
-    """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none."""
-    return _variables_token() or new_token()
+    """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none.
+    Whether there is TLS is the new cluster's matter."""
+    return replace(_variables_token() or new_token(), encrypt=None)
 
 
 _shared: set[bytes] = set()
