@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from shardkv.raftlog.net.access import without_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.user_files import read_toml
 
@@ -81,6 +82,7 @@ def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
                 return address_list(listed), bytes.fromhex(cluster)
         raise ValueError("`cluster` or `groups.0.addresses` is missing")
     except OSError as error:
-        raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error
+        given, why = without_tokens(str(folder)), without_tokens(str(error))
+        raise ValueError(f"{given!r:.80} is neither host:port nor the directory of a cluster: {why}") from None
     except ValueError as error:
         raise ValueError(f"{folder / MANIFEST_FILE}: {error}") from error

@@ -21,6 +21,7 @@ This module reads no clock, no file and no random numbers.
 from __future__ import annotations
 
 import hmac
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -29,6 +30,9 @@ from pathlib import Path
 
 TOKEN_BYTES = 32
 NONCE_BYTES = 16
+LIKE_A_TOKEN = re.compile("[0-9a-fA-F]{48,}")
+"""The digits of a token, even if some are missing. Ids and hashes in messages are shorter."""
+HIDDEN = "(hidden)"
 _WORDS: dict[bool | None, str] = {None: "", True: "tls:", False: "insecure:"}
 
 
@@ -78,6 +82,11 @@ class Token:
             if len(secret) == TOKEN_BYTES and word + colon == known:
                 return cls(secret, encrypt)
         raise ValueError(f"a token is {2 * TOKEN_BYTES} hex digits")
+
+
+def without_tokens(text: str) -> str:
+    """For an error that repeats what it was given. Call it before the text is shortened."""
+    return LIKE_A_TOKEN.sub(HIDDEN, text)
 
 
 def token_id(verifier: bytes) -> bytes:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterable, Mapping
 
+from shardkv.raftlog.net.access import without_tokens
+
 Address = tuple[str, int]
 
 
@@ -15,6 +17,7 @@ class CannotListen(OSError):
 def parse_address(text: str) -> Address:
     """Split `host:port` or `[IPv6]:port`. Raises `ValueError`, which says what is wrong."""
     host, colon, port = text.rpartition(":")
+    text = without_tokens(text)  # for the errors: it may be a URL with a password
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:

@@ -12,7 +12,7 @@ from typing import (
 )
 
 from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
-from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.access import HIDDEN, Token, without_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.tls import caller_context
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
@@ -49,6 +49,13 @@ class Options(TypedDict, total=False):
     """Other addresses to dial: the client dials `routes[address]` instead of `address`."""
 
 
+class _Unshown(str):
+    """The text of a token among the options. pytest shows the arguments of each function in a traceback."""
+
+    def __repr__(self) -> str:
+        return HIDDEN
+
+
 def find_token(
     folder: Path | None = None, text: str | None = None, ca: str | os.PathLike[str] | None = None
 ) -> Token | None:
@@ -57,14 +64,14 @@ def find_token(
     folder = folder or user_path(os.environ.get("SHARDKV_DIR") or DEFAULT_FOLDER)
     if text is not None:
         token = Token.parse(text) if text else None
-    elif text := os.environ.get("SHARDKV_TOKEN"):
+    elif text := _Unshown(os.environ.get("SHARDKV_TOKEN", "")):
         try:
             token = Token.parse(text)
         except ValueError as error:
             raise ValueError(f"SHARDKV_TOKEN: {error}") from None
     else:
         try:
-            token = Token.parse(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES))
+            token = Token.parse(_Unshown(read_text(folder / TOKEN_FILE, TOKEN_FILE_BYTES)))
         except OSError:
             token = None
         except ValueError as error:
@@ -73,7 +80,10 @@ def find_token(
         ca = os.environ.get("SHARDKV_CA") or (folder / CA_FILE if os.path.lexists(folder / CA_FILE) else "")
     if token is None or not ca:
         return token
-    caller_context(path := user_path(ca).absolute())
+    try:
+        caller_context(path := user_path(ca).absolute())
+    except ValueError as error:
+        raise ValueError(without_tokens(str(error))) from None
     return replace(token, ca=path)
 
 
@@ -93,5 +103,5 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         addresses, cluster = read_contact(folder)
         options = {**options, "cluster": cluster}
     if (token := find_token(folder, options.get("token"), options.get("ca"))) is not None:
-        options = {**options, "token": token.text, "ca": token.ca or ""}
+        options = {**options, "token": _Unshown(token.text), "ca": token.ca or ""}
     return tuple(addresses), options

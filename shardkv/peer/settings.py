@@ -43,7 +43,7 @@ class PeerSettings:
     shards: int = 12
     secret: Token | None = None
     """The cluster's token, which the peers prove to each other. None: everybody may do everything. A file always has one."""
-    admin: bytes = b""
+    admin: bytes = field(default=b"", repr=False)
     """The verifier of the operator's token, if there is one."""
     cert: Path | None = None
     """For TLS."""

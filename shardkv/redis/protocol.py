@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from shardkv.raftlog.net.access import without_tokens
 from shardkv.redis.actions import WORD_BYTES, RedisError
 
 STRANGER_WORDS = 10
@@ -189,7 +190,7 @@ def encode(value: Any, protocol: int) -> bytes:
         case str():
             return b"+%b\r\n" % value.encode()
         case RedisError():
-            return b"-%b\r\n" % " ".join(str(value).split()).encode()
+            return b"-%b\r\n" % " ".join(without_tokens(str(value)).split()).encode()
         case dict():
             items = [item for pair in value.items() for item in pair]
             head = b"*%d\r\n" % len(items) if protocol == 2 else b"%%%d\r\n" % len(value)

@@ -56,7 +56,7 @@ class FrameReader:
         self._offset = 0
         found = stream.read(len(magic))
         if found != magic:
-            raise BadFile(f"{name} is not {what} of shardkv: it begins with {found!r:.40}")
+            raise BadFile(f"{name} is not {what} of shardkv")  # its bytes may be those of a token
         self._pass(found)
 
     def _pass(self, data: bytes) -> None:

@@ -3,6 +3,7 @@
 * Control characters in text are shown as escapes, so a key or a file name cannot give orders to the terminal. Bytes,
   which `shardkv get` prints, stay as they are.
 * A character that the terminal's encoding lacks is shown as an escape.
+* Standard error never shows a token, or a part of one, that is in an argument or in a variable of ours.
 * If standard output is full or closed, writing raises `OutputLost`. If standard error is, nothing happens.
 """
 
@@ -18,11 +19,14 @@ import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, TextIO
 
+from shardkv.raftlog.net.access import HIDDEN, LIKE_A_TOKEN
+
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_DIGITS = re.compile("[0-9a-fA-F]{12,}")
 _NEW_STATUS_LINE = "\r\x1b[K"
 
 
@@ -57,13 +61,18 @@ class _Output(io.FileIO):
 
 class _Text(io.TextIOWrapper):
     unescaped: TextIO
+    secrets = ""
+    """Hex digits that are not shown."""
 
     def write(self, text: str, /) -> int:
         if not isinstance(text, str):  # click tries bytes, to learn what kind of stream this is
             return super().write(text)
+        given = len(text)
+        if self.secrets:
+            text = _DIGITS.sub(lambda found: HIDDEN if found[0].lower() in self.secrets else found[0], text)
         own = _NEW_STATUS_LINE if text.startswith(_NEW_STATUS_LINE) else ""
         super().write(own + escaped(text[len(own) :]))
-        return len(text)
+        return given
 
 
 def _guarded(old: Any, number: int) -> _Text:
@@ -88,7 +97,16 @@ def guard_streams() -> None:
     if sys.stdout is sys.__stdout__:
         sys.stdout = _guarded(sys.stdout, 1)
     if sys.stderr is sys.__stderr__:
-        sys.stderr = _guarded(sys.stderr, 2)
+        sys.stderr = errors = _guarded(sys.stderr, 2)
+        errors.secrets = _given_tokens()
+
+
+def _given_tokens() -> str:
+    """Whatever looks like a token in the arguments and the variables, unless a file or a folder has that name.
+    Errors repeat wrong values, also those of click and of Python."""
+    words = [*sys.argv[1:], *(value for name, value in os.environ.items() if name.startswith("SHARDKV_"))]
+    found = ((word[: one.end()], one[0]) for word in words for one in LIKE_A_TOKEN.finditer(word))
+    return " ".join(digits.lower() for path, digits in found if not os.path.lexists(path))
 
 
 def others_may_read_output() -> bool:
