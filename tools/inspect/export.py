@@ -28,7 +28,7 @@ from typing import IO, Any
 
 from shardkv.peer.first_format import SHARD_RECORD, STAMP_MAX, state_tables_of
 from shardkv.places import peer_name
-from shardkv.raftlog.codec import CodecError, array, dumps, loads, unpack_membership
+from shardkv.raftlog.codec import CodecError, array, dumps, find_end, loads, unpack_membership
 from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
 from shardkv.raftlog.types import OPERATIONS_LEVEL, EntryKind, Member, Membership
 from shardkv.store.data_file import GENERATION
@@ -57,6 +57,9 @@ MAGIC = b"SKVEXP\r\n"
 VERSION = 2
 """The newest format of exports. It differs from format 1 only in that a stamp may have a format above 2. Version 0.1.0
 would import such data with a lower stamp. An export that does not need it has format 1."""
+ITEMS_MAX = 4096
+"""The most items of CBOR in a frame, and in a record of `_CBOR_TABLES`. Decoded, an item may take 70 times its length."""
+_CBOR_TABLES = ("meta", "entries", "journal", "group")
 _STAMP_TYPES = (str, bytes, int, int, int, str, int, int)
 
 
@@ -105,7 +108,7 @@ class ExportReader(FrameReader):
         self.tables: list[list[str]] = []
         body = self._header()
         try:
-            version, rows = array(loads(body), 2)
+            version, rows = array(loads(body, ITEMS_MAX), 2)
             if version not in range(1, VERSION + 1):
                 raise too_new(name, "export format", version, VERSION)
             self.stamps = [_unpack(row) for row in array(rows)]
@@ -129,21 +132,23 @@ class ExportReader(FrameReader):
                 match frame:
                     case b"T" if here is None:
                         here, last = 0, b""
-                        kind, table = map(_text, array(loads(body), 2))
+                        kind, table = map(_text, array(loads(body, ITEMS_MAX), 2))
                         self.tables.append([kind, table])
                     case b"R" if here is not None:
                         stop = 2 + int.from_bytes(body[:2], "big")
                         key = body[2:stop]
                         if not last < key or len(key) > MAX_KEY_BYTES or len(body) < stop:
                             raise CodecError(f"a record whose key does not follow the one before: {key!r:.40}")
+                        if len(body) - stop > ITEMS_MAX and table.partition("@")[0] in _CBOR_TABLES:
+                            find_end(body, stop, ITEMS_MAX)
                         here, last, records = here + 1, key, records + 1
                         yield kind, table, key, body[stop:]
                     case b"E" if here is not None:
-                        if loads(body) != [here]:
-                            raise CodecError(f"the table has {here} records, its end says {loads(body)!r:.40}")
+                        if (said := loads(body, ITEMS_MAX)) != [here]:
+                            raise CodecError(f"the table has {here} records, its end says {said!r:.40}")
                         here = None
                     case b"Z" if here is None:
-                        if loads(body) != [len(self.tables), records, self._before.digest()]:
+                        if loads(body, ITEMS_MAX) != [len(self.tables), records, self._before.digest()]:
                             raise CodecError("the counts or the SHA-256 in the trailer are wrong")
                         break
                     case _:

@@ -10,14 +10,17 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, append_entries
 from shardkv.raftlog.types import LogId
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.tools.backup.frames import FrameWriter
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.inspect.export import (
+    ITEMS_MAX,
     MAGIC,
     BadFile,
     ExportReader,
@@ -106,6 +109,18 @@ def test_a_length_is_checked_before_it_is_read() -> None:
 
     with pytest.raises(BadFile, match="4294967295 bytes"):
         ExportReader(Greedy(MAGIC + b"H" + b"\xff" * 4), "x")
+
+
+@pytest.mark.parametrize("place", ["H", "T", "E", "Z", "meta", "entries", "journal", "group@1"])
+def test_items_are_counted_before_they_are_decoded(place: str) -> None:
+    many, stream = dumps([[]] * ITEMS_MAX), io.BytesIO()
+    writer = FrameWriter(stream, MAGIC) if place == "H" else ExportWriter(stream, [stamp("state")])
+    if isinstance(writer, ExportWriter) and place not in ("T", "Z"):
+        writer.begin("state", place)
+        writer.row(b"k", many)
+    writer._frame(place[:1].encode(), many)
+    with pytest.raises(BadFile, match="more than 4096 items"):
+        list(ExportReader(io.BytesIO(stream.getvalue()), "x").records())
 
 
 def test_bytes_behind_the_trailer_and_keys_out_of_order_are_refused() -> None:
