@@ -41,7 +41,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     --json: one object per peer: name gid peer address state pid denied problems survives unserved, and of one that answers
     role term leader commit applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
-    level level_max members followers controllers_unheard_s free_bytes.
+    level level_max members followers controllers_unheard_s refusal free_bytes.
     """
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.survey import survey, survey_at
@@ -70,13 +70,15 @@ def _objects(health: Health) -> Iterator[str]:
 
 def _lines(health: Health) -> Iterator[str]:
     """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
+    from shardkv.tools.cluster.peer_calls import state_word
+
     yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
     for group in health.groups.values():
         for row in group.rows:
             applied = row["applied"][1] if "applied" in row else ""
             role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
             role = "learner" if row["peer"] in group.problems.keys() - group.voters else role
-            yield f"{row['name']:<12} {row['state']:<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
+            yield f"{row['name']:<12} {state_word(row):<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
             for warning in (*group.problems.get(row["peer"], {}).values(), *_warnings(row)):
                 yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
     yield ""
@@ -90,8 +92,9 @@ def _group_text(group: GroupHealth, unused: bool) -> str:
     if unused:
         return f"{name}: not in the configuration, and not running"
     up = f"{sum(row['state'] == 'running' for row in group.members)} of {len(group.members)} peers answer"
+    up += f", {group.refused} refused" * bool(group.refused)
     if group.leader is None:
-        return f"{name}: CANNOT SERVE, {up}"
+        return f"{name}: {'NOT CHECKED' if group.refused else 'CANNOT SERVE'}, {up}"
     spare = max(0, group.survives())
     return f"{name}: {up}, {group.leader['name']} leads, survives {spare} more failure{'s' * (spare != 1)}"
 
@@ -105,12 +108,13 @@ def _shard_texts(health: Health) -> Iterator[str]:
     if not health.unserved:
         new = "none yet, no group has joined: see `shardkv ctrl join --help`"
         yield f"shards: {f'all {len(routing.current.shards)} are served' if routing.current.num else new}"
+    refused = {gid for gid, group in health.groups.items() if group.refused and group.leader is None}
     reasons: dict[str, list[int]] = {}
     for shard, gid in health.unserved.items():
         if routing.current.num == 0 and routing.next is None:
             why = f"group {gid} has them, but the controllers have no configuration"
         elif gid in health.groups and health.groups[gid].leader is None:
-            why = f"group {gid} cannot serve"
+            why = f"group {gid} {'has refused the question' if gid in refused else 'cannot serve'}"
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
         else:
@@ -118,7 +122,8 @@ def _shard_texts(health: Health) -> Iterator[str]:
         reasons.setdefault(why, []).append(shard)
     for why, shards in reasons.items():
         more = f" and {len(shards) - SHARDS_SHOWN} more" if len(shards) > SHARDS_SHOWN else ""
-        yield f"shards NOT SERVED: {', '.join(map(str, shards[:SHARDS_SHOWN]))}{more}: {why}"
+        what = "NOT CHECKED" if health.unserved[shards[0]] in refused else "NOT SERVED"
+        yield f"shards {what}: {', '.join(map(str, shards[:SHARDS_SHOWN]))}{more}: {why}"
 
 
 def _level_text(rows: list[PeerRow]) -> str:
@@ -127,7 +132,8 @@ def _level_text(rows: list[PeerRow]) -> str:
 
     levels = group_levels(rows)
     if 0 not in levels:
-        return "level: unknown, no controller answers"
+        refused = any(row["denied"] for row in rows if row["gid"] == 0)
+        return f"level: unknown, {'the controllers have refused' if refused else 'no controller answers'}"
     text = f"level: {levels[0]}"
     if others := [f"group {gid} at {level}" for gid, level in sorted(levels.items()) if level != levels[0]]:
         return f"{text}, but {', '.join(others)}: `shardkv upgrade` raises the groups that have joined, and a join the others"
@@ -141,6 +147,8 @@ def _warnings(row: PeerRow) -> Iterator[str]:
         yield row["health"]
     if denied := row["denied"]:
         yield denied
+    if "refusal" in row:
+        yield f"its calls to the controllers are refused, see `secret` and `ca` in its settings: {row['refusal']}"
     if "role" in row and (certificate := row["port"]["certificate"]):
         left_s = certificate["expires_s"] - time.time()
         if left_s < WARN_DAYS * 86400:

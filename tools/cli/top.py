@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +21,8 @@ from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.common import dir_option, json_option, need_original, one_line_errors, put_out, run
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network
+from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, state_word
+from shardkv.tools.failure import warn
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -68,6 +70,8 @@ class Frame:
     peers: list[dict[str, Any]]
     groups: list[dict[str, Any]]
     change: dict[str, Any] | None = field(default=None)
+    refused: dict[str, str] = field(default_factory=dict)
+    """The reason, by the name of each peer whose handshake was refused."""
 
     def as_json(self) -> dict[str, Any]:
         """The frame as an object for `--json`."""
@@ -107,7 +111,8 @@ def frame(before: Sample | None, now: Sample) -> Frame:
     gids = sorted({row["gid"] for row in now.peers})
     shown = {peer["name"]: peer for peer in peers}
     groups = [_group(gid, [row for row in now.peers if row["gid"] == gid], shown) for gid in gids]
-    return Frame(peers, groups, now.change)
+    refused = {row["name"]: str(row["denied"]) for row in now.peers if state_word(row) == "refused"}
+    return Frame(peers, groups, now.change, refused)
 
 
 def _peer(row: PeerRow, old: PeerRow | None, seconds: float, committed: int) -> dict[str, Any]:
@@ -190,6 +195,8 @@ async def _show(cluster: Any, every: float, count: int | None, as_json: bool, li
             before, shown = now, shown + 1
             if as_json:
                 put_out(found.as_json())
+                for name, why in found.refused.items():
+                    warn(f"{name}: {why}")
             elif screen is not None:
                 screen.update(picture(found), refresh=True)
             else:
@@ -212,7 +219,7 @@ def picture(found: Frame) -> Group:
         if gid not in (None, peer["gid"]):
             table.add_row()
         gid = peer["gid"]
-        state = "no space" if peer["no_space"] else peer["state"]
+        state = "no space" if peer["no_space"] else "refused" if peer["name"] in found.refused else peer["state"]
         table.add_row(
             peer["name"],
             Text(state, "bold red" if peer["no_space"] else STATES.get(peer["state"], "")),
@@ -221,14 +228,19 @@ def picture(found: Frame) -> Group:
             _size(peer["log_bytes"]),
             _number(peer["boot"]),
         )
-    return Group(table, Text(), *(_group_line(group) for group in found.groups), *_change_lines(found.change))
+    unseen = Counter(peer["gid"] for peer in found.peers if peer["name"] in found.refused)
+    groups = [_group_line(group, unseen[group["gid"]]) for group in found.groups]
+    refusals = [Text(f"{name}: {why}", "bold red") for name, why in found.refused.items()]
+    return Group(table, Text(), *groups, *_change_lines(found.change), *refusals)
 
 
-def _group_line(group: dict[str, Any]) -> Text:
+def _group_line(group: dict[str, Any], refused: int) -> Text:
     from rich.text import Text
 
     what = "controllers" if group["gid"] == 0 else f"group {group['gid']}"
     line = Text(f"{what:<12} {group['up']}/{group['peers']} up, ")
+    if refused and not group["leader"]:
+        return line.append(f"{refused} refused: not checked", "bold red")
     line.append(f"led by {group['leader']}" if group["leader"] else "no leader", "" if group["leader"] else "bold red")
     if group["entries_per_s"] is not None:
         line.append(f", {group['entries_per_s']:.0f} entries/s")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from shardkv.client.router import Routing
 from shardkv.peer.status import PATIENCE_S, UNHEARD_S, Follower, Member, Problem, failures_survived
-from shardkv.tools.cluster.peer_calls import AnsweredRow, PeerRow, running
+from shardkv.tools.cluster.peer_calls import AnsweredRow, PeerRow, running, state_word
 
 STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS})
 """With these a peer still votes, and stores what its leader sends."""
@@ -39,6 +39,11 @@ class GroupHealth:
     def members(self) -> list[PeerRow]:
         """The rows of the voters and learners."""
         return [row for row in self.rows if row["state"] != "removed"]
+
+    @property
+    def refused(self) -> int:
+        """How many members could not be asked, because a handshake was refused. They may work all the same."""
+        return sum(state_word(row) == "refused" for row in self.members)
 
     @property
     def working(self) -> frozenset[int]:

@@ -17,7 +17,7 @@ from shardkv.peer.members import GroupMembers, find_members
 from shardkv.peer.status import PeerStatus, decode_status
 from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, Untrusted
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient
@@ -75,6 +75,11 @@ def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denie
         "denied": denied,
     }
     return seen if status is None else AnsweredRow({**status, **seen})
+
+
+def state_word(row: Mapping[str, Any]) -> str:
+    """The `state` of a peer for people. Programs find a refusal in `denied`."""
+    return "refused" if row.get("denied") and row["state"] == "silent" else str(row["state"])
 
 
 def running(rows: Iterable[PeerRow]) -> list[AnsweredRow]:
@@ -156,7 +161,7 @@ async def controllers_at(
 async def peer_statuses(
     rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S, denied: dict[str, str] | None = None
 ) -> dict[str, PeerStatus]:
-    """The state of each peer that answers, by name. If the token or a peer's certificate is not accepted, the reason is
+    """The state of each peer that answers, by name. If a handshake is refused, by either side, the reason is
     put into `denied`. Raises `Denied` if that happens and no peer answers."""
     found: dict[str, PeerStatus] = {}
     reasons = {} if denied is None else denied
@@ -165,7 +170,7 @@ async def peer_statuses(
         try:
             if (status := await _status(rpc, address, timeout_s)) is not None:
                 found[name] = status
-        except (Denied, Untrusted) as refusal:
+        except TurnedAway as refusal:
             reasons[name] = str(refusal)
         except CallFailed:
             pass

@@ -22,7 +22,7 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.copies import copy_text, running_elsewhere
 from shardkv.tools.cluster.health import GroupHealth, Health, judge_group, members_told, unserved_shards
-from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, peer_row, peer_statuses
+from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, peer_row, peer_statuses, state_word
 from shardkv.tools.failure import warn
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ class _Round:
             gid
             for gid, group in groups.items()
             if gid not in (0, *configured, *self._answers)
-            and (not group.members or (known and all(row["state"] == "silent" for row in group.rows)))
+            and (not group.members or (known and all(state_word(row) == "silent" for row in group.rows)))
         )
         return Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
 

@@ -16,7 +16,7 @@ import trio
 from shardkv.client.api import find_token
 from shardkv.errors import leaves
 from shardkv.protocol import Code, Method
-from shardkv.raftlog.net.base import NetworkError, RpcClient
+from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.inspect.verbs import NOTHING, WRONG, fail
 
@@ -59,6 +59,8 @@ def main(arguments: list[str]) -> int:
     except* BrokenPipeError:  # the reader of the answer is gone; the peer ends a view that is not asked for more
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
+    except* TurnedAway as group:  # its text begins with the address
+        code = fail(str(leaves(group)[0]), NOTHING)
     except* (NetworkError, OSError) as group:
         code = fail(f"{address} does not answer: {leaves(group)[0]}", NOTHING)
     except* ValueError as group:  # SHARDKV_TOKEN is no token

@@ -15,7 +15,7 @@ from shardkv.errors import Refused
 from shardkv.peer.status import PATIENCE_S, WRITES_LOST, PeerStatus
 from shardkv.places import split_name
 from shardkv.protocol import Method
-from shardkv.raftlog.net.base import CallFailed
+from shardkv.raftlog.net.base import CallFailed, Denied
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster import survey
 from shardkv.tools.cluster.members import refuse_if_needed
@@ -37,6 +37,7 @@ class Peers:
     """Stands for the network. The first peer of each group leads. `meanwhile` is called with the time before each call."""
 
     requests_sent = 0
+    refusing = ()
 
     def __init__(self, groups, old=False):
         self.said, self.took_s, self.meanwhile = {}, 0.0, lambda now: None
@@ -78,6 +79,8 @@ class Peers:
         self.took_s = trio.current_time()
         self.meanwhile(self.took_s)
         said = next((said for peer, said in self.said.items() if address(*peer) == to), None)
+        if to in self.refusing:
+            raise Denied(f"{to}: refused: no such token")
         if said is None:
             raise CallFailed("refused", sent=False)
         assert method in (QUERY, Method.PEER_STATUS)
@@ -112,6 +115,16 @@ def status(monkeypatch, tmp_path):
 
 
 THREE = {0: [0], 1: [0, 1, 2]}
+
+
+def test_a_refusal_is_not_told_as_silence(status):
+    peers = Peers(THREE)
+    peers.refusing = [address(1, peer) for peer in THREE[1]]
+    peers.said[0, 0]["refusal"] = "a wrong secret"
+    told = status(peers, {0: 1, 1: 3})
+    assert told.code == 1 and "server-1-2 refused" in told.text and "no such token" in told.text
+    assert "group 1: NOT CHECKED, 0 of 3 peers answer, 3 refused shards NOT CHECKED: 0, 1" in told.text
+    assert "a wrong secret" in told.text and "silent" not in told.text
 
 
 @pytest.mark.parametrize("old", [False, True])
