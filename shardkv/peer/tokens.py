@@ -38,6 +38,9 @@ class Grant(NamedTuple):
     role: Role
     made_ms: int
 
+    def __repr__(self) -> str:
+        return f"Grant(name={self.name!r}, role={self.role!r}, made_ms={self.made_ms})"
+
 
 def checked_grant(value: Any) -> Grant:
     """Raises `CodecError`."""

@@ -157,11 +157,12 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     told_to_end()
     with counter() as progress:
         if store is None:
-            keys, floor = _into_cluster(file, folder, above, options, progress)
+            keys, floor, access = _into_cluster(file, folder, above, options, progress)
         elif others := _given("folder", "tokens", *SHAPE):
             fail(f"{others[0]} is for a cluster, and --folder makes none", USAGE)
         else:
             keys, floor = _into_folder(file, store, above, progress)
+            access = []
     if as_json:
         put_out({"keys": keys.totals.keys, "shards": keys.shards, "floor": floor})
     else:
@@ -169,8 +170,8 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
     _warn_of_clock(keys.totals.header.began_ms)
     if floor >= 1 << 53:
         warn("versions are above 2^53 now: programs that read them as floating point numbers lose their last digits")
-    if store is None and not options["tokens"] and keys.totals.header.tokens:
-        warn("the backup's tokens were left out: make new ones with `shardkv token add`")
+    for line in access:
+        warn(line)
 
 
 def _warn_of_clock(began_ms: int) -> None:
@@ -214,9 +215,11 @@ def _into_folder(file: Path, store: Path, above: int, progress: Progress) -> tup
 
 def _into_cluster(
     file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
-) -> tuple[Spool, int]:
+) -> tuple[Spool, int, list[str]]:
+    """Returns the keys, the floor, and the lines about tokens and TLS."""
     from shardkv.tools.cluster.backups import Restore, restore_served
     from shardkv.tools.cluster.local import Layout, LocalCluster
+    from shardkv.tools.cluster.old_keys import access_lines
     from shardkv.tools.cluster.settings import read_manifest
 
     shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
@@ -236,7 +239,8 @@ def _into_cluster(
             report = run(lambda: cluster.up(Layout(**shape, shards=keys.shards, source=source)))
             for text in report.troubles.values():
                 warn(text)
-    return keys, source.floor
+    left_out = len(keys.totals.header.tokens) - len(source.grants)
+    return keys, source.floor, access_lines(folder, cluster.manifest, source.grants, left_out)
 
 
 def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) -> None:

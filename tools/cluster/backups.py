@@ -89,7 +89,8 @@ class Restore:
         self.shards = keys.shards
         self.hash = f"{name}{self.floor}"
         self._source = ShardSource(keys, self.floor, lambda size: progress("writing", size))
-        self._grants = totals.header.tokens if tokens else ()
+        self.grants = totals.header.tokens if tokens else ()
+        """After `fill`, without those whose name the cluster had for another token."""
         self._deadline_s = deadline_s
 
     async def fill(
@@ -104,8 +105,9 @@ class Restore:
             await Installer(config, level, self._deadline_s).install_all(self._source, targets)
         controller = outside_controller(rpc, manifest)
         with trio.move_on_after(self._deadline_s):
-            if self._grants:
-                await controller.change_tokens(lambda has: has.update({one.name: one for one in self._grants} | has))
+            if self.grants:
+                await controller.change_tokens(lambda has: has.update({one.name: one for one in self.grants} | has))
+                self.grants = tuple(sorted({*self.grants} & {*await controller.tokens()}))
             await publish(controller, config, groups, wall_ms)
             return
         raise ClusterError(f"the controllers have not taken the configuration in {self._deadline_s:g} s")
@@ -126,7 +128,10 @@ async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: fl
         groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
         async with network(manifest.cluster, manifest.secret) as rpc:
             controllers = GroupCaller(rpc, 0, manifest.controllers, rng=SystemRandom())
-            level = level_in(await controllers.call(Method.PEER_INFO, [], deadline_s=deadline_s))
+            try:
+                level = level_in(await controllers.call(Method.PEER_INFO, [], deadline_s=deadline_s))
+            except Refused as refused:
+                raise Refused(f"{cluster.folder / SECRET_FILE} is not accepted: {refused}") from refused
             _need_level(level)
             if manifest.source != restore.hash:
                 await _must_be_new(rpc, manifest, groups, deadline_s)

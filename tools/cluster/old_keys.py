@@ -8,14 +8,18 @@ starts the controllers, so no client can write earlier. Then the configuration s
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from shardkv.places import TOKEN_FILE
+from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.settings import Manifest
 
 if TYPE_CHECKING:
     from shardkv.ctrler.controller import Controller
+    from shardkv.peer.tokens import Grant
 
 RESTORE, IMPORT = "restore:", "import:"
 """How `Manifest.source` begins. That of a folder is only a hash."""
@@ -55,6 +59,33 @@ def imported(manifest: Manifest) -> Imported | None:
     """None unless the cluster is from exports, and has no floor yet."""
     cluster, _, num = manifest.source.removeprefix(IMPORT).partition(":")
     return Imported(cluster, int(num)) if manifest.source.startswith(IMPORT) and num.isdecimal() else None
+
+
+def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None = (), left_out: int = 0) -> list[str]:
+    """What every command that copies a cluster says of the copy in `folder`: which tokens work, and whether it has TLS.
+    `kept` are the tokens that it has taken over, and `left_out` is how many others its source has. No source knows whether
+    its cluster had TLS."""
+    tokens = f"the operator's token of the new cluster is in {folder / TOKEN_FILE}. "
+    tokens += revived_text(kept) or "No other token was taken over: make new ones with `shardkv token add`"
+    tokens += f" (old tokens left out: {left_out})" * bool(left_out)
+    encrypt = None if manifest.secret is None else manifest.secret.encrypt
+    if encrypt:
+        tls = "is on for all connections: tokens begin with `tls:`"
+    elif encrypt is False:
+        tls = "is off, also between machines: tokens begin with `insecure:`"
+    elif all(is_loopback(parse_address(at)[0]) for group in manifest.groups.values() for at in group.addresses):
+        tls = "is off: its peers listen only on this machine, and tokens have no `tls:` before them"
+    else:
+        tls = "is on between machines, and off within one: tokens have no `tls:` before them"
+    return [tokens, f"TLS of the new cluster {tls}"]
+
+
+def revived_text(kept: Sequence[Grant] | None) -> str:
+    """Names each token that comes back with old data; "" if there is none. None: they are not known."""
+    if kept is None:
+        return "Old tokens may work, even if they were removed since: see `shardkv token list`"
+    names = ", ".join(f"{grant.name} ({grant.role.name.lower()})" for grant in kept)
+    return names and f"These old tokens work, even if they were removed since: {names}. See `shardkv token remove`"
 
 
 def refuse_half_restored(manifest: Manifest) -> None:

@@ -19,6 +19,7 @@ from shardkv.raftlog.codec import CodecError, array, loads
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.tools.inspect.directory import NotThere
+from shardkv.tools.inspect.token_names import without_verifiers
 from shardkv.tools.inspect.wording import Narrator
 from shardkv.tools.inspect.words import Row, safe, shown
 
@@ -77,8 +78,21 @@ def decoded_operation(operation: Operation) -> Decoded:
         return Decoded(operation, None, str(error))
 
 
+def showable(entry: Entry, style: Style) -> Entry:
+    """The entry `without_verifiers`."""
+    if not style.controller or entry.kind is not EntryKind.COMMAND:
+        return entry
+    data = entry.data
+    with suppress(CodecError):
+        for _, command, _ in decoded(entry):
+            if isinstance(command, Put):
+                data = data.replace(command.value, without_verifiers(command.value))
+    return entry._replace(data=data)
+
+
 def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
     """An entry as an object. It has `text`, or `operations` that have it."""
+    entry = showable(entry, style)
     row: Row = {
         "index": entry.id.index,
         "term": entry.id.term,

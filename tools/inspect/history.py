@@ -12,19 +12,21 @@ from shardkv.config import shard_of
 from shardkv.ctrler.config_store import TOKENS, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
+from shardkv.peer.tokens import Grant
 from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, Put, Transact, decode_entries
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.types import Entry
+from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.describe import Decoded, Style, decoded_operation, describe_operation
-from shardkv.tools.inspect.directory import open_log, open_peer
+from shardkv.tools.inspect.directory import OpenPeer, open_log, open_peer
 from shardkv.tools.inspect.past import Past, Step, operations_of, played, remembered, shard_for
 from shardkv.tools.inspect.readable import indexes, readable_entries
 from shardkv.tools.inspect.replay import Reach, reach
 from shardkv.tools.inspect.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.state import HELD, Player, key_row, key_text, moment
-from shardkv.tools.inspect.token_names import token_name
+from shardkv.tools.inspect.token_names import token_name, without_verifiers
 from shardkv.tools.inspect.wording import ROW, Narrator
 from shardkv.tools.inspect.words import Row, quoted
 
@@ -67,6 +69,33 @@ def token_names(directory: Path) -> Row:
                     with suppress(CodecError):
                         names |= {token_id(grant.verifier).hex(): grant.name for grant in unpack_grants(command.value)}
         return {"cluster": peer.stamp.cluster.hex(), "names": names}
+
+
+def access(directory: Path, same_cluster: bool) -> Row:
+    """Of a peer that was just imported: {lines}, which say who may use its cluster. There are none unless it is a controller.
+    All its log counts: a leader commits all that it has."""
+    from shardkv.tools.cluster.old_keys import access_lines, revived_text
+    from shardkv.tools.cluster.settings import need_manifest
+
+    with open_peer(directory) as peer:
+        if not peer.is_controller:
+            return {"lines": []}
+        kept = _last_grants(peer)
+    if same_cluster:
+        text = revived_text(kept)
+        return {"lines": [f"{text} (unless other controllers have a newer log)"] if text else []}
+    return {"lines": access_lines(directory.parent, need_manifest(directory.parent), kept)}
+
+
+def _last_grants(peer: OpenPeer) -> tuple[Grant, ...] | None:
+    """None if they are not known, for example because the peer waits for a snapshot."""
+    with suppress(StoreError, CodecError):
+        last = 0 if peer.is_kvsrv else reach(peer).last
+        with moment(peer, through_log=not peer.is_kvsrv, committed=last) as now:
+            record = now.machine.record(now.txn, 0)
+            row = versioned.live_row(now.txn, scope_of(0, record), TOKENS.encode(), record.time_ms)
+        return () if row is None else unpack_grants(row.value)
+    return None
 
 
 @dataclass(frozen=True)
@@ -151,6 +180,8 @@ class _Subject:
 
     def _row(self, entry: Entry, number: int, one: Decoded, outcome: Row | None) -> Row:
         index = entry.id.index
+        if self.style.controller and isinstance(one.command, Put):
+            one = one._replace(command=one.command._replace(value=without_verifiers(one.command.value)))
         said = describe_operation(one, self.style, self.narrator)
         if text := self.narrator.for_key(one.command, self.key):
             said["text"] = text

@@ -22,7 +22,16 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_base
 from shardkv.raftlog.types import Entry, EntryKind
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.inspect.describe import COMMAND_NAMES, KIND_NAMES, Decoded, Style, decoded, describe, diagnostic
+from shardkv.tools.inspect.describe import (
+    COMMAND_NAMES,
+    KIND_NAMES,
+    Decoded,
+    Style,
+    decoded,
+    describe,
+    diagnostic,
+    showable,
+)
 from shardkv.tools.inspect.directory import OpenPeer, open_log
 from shardkv.tools.inspect.readable import BATCH, Gap, indexes, readable_entries
 from shardkv.tools.inspect.shard_count import ShardsUnknown, shard_count
@@ -294,7 +303,7 @@ class _Writer:
 
     def _text(self, entry: Entry, outcomes: list[Row | None] | None) -> str:
         if self._form == "diag":
-            return diagnostic(entry, in_hex=self._style.in_hex or self._style.raw)
+            return diagnostic(showable(entry, self._style), in_hex=self._style.in_hex or self._style.raw)
         row = describe(entry, self._style, self._narrator)
         if outcomes is not None:
             for operation, outcome in zip(row.get("operations", ()), outcomes, strict=True):

@@ -57,6 +57,7 @@ from shardkv.tools.inspect.state import (
     overlaid,
     rows,
 )
+from shardkv.tools.inspect.token_names import without_verifiers
 from shardkv.tools.inspect.words import Row, position, shown
 
 DIFFERENCES_MAX = 10
@@ -421,4 +422,4 @@ def _row_text(scope: bytes, key: bytes, payload: bytes | None) -> str:
     if payload is None:
         return "nothing"
     row = versioned.decode_row(scope, key, payload)
-    return f"version {row.version}, {shown(row.value)}"
+    return f"version {row.version}, {shown(without_verifiers(row.value))}"

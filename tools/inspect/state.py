@@ -43,6 +43,7 @@ from shardkv.tools.inspect.describe import plain
 from shardkv.tools.inspect.directory import NotThere, OpenPeer, View, open_state
 from shardkv.tools.inspect.readable import Skipping, indexes
 from shardkv.tools.inspect.shard_count import ShardsUnknown, shard_count
+from shardkv.tools.inspect.token_names import without_verifiers
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, key_meant, position, shown
 
 OVERLAY_BYTES_MAX = 256 << 20
@@ -350,6 +351,7 @@ def _shard_row(shard: int, record: ShardRecord) -> Row:
 
 def _value_row(now: Moment, row: versioned.StoredRow, in_hex: bool) -> Row:
     version, data, expires_ms = row
+    data = without_verifiers(data) if now.is_controller else data
     value: Any = data.hex() if in_hex else shown(data, len(data))
     if now.is_controller and not in_hex:
         with suppress(CodecError):

@@ -1,4 +1,4 @@
-"""From the token in a log entry (`Operation.token`) to words."""
+"""From the token in a log entry (`Operation.token`) to words, and what is shown instead of a verifier."""
 
 from __future__ import annotations
 
@@ -37,6 +37,17 @@ def token_name(token: bytes | None, directory: Path, earlier: Iterable[Grant] = 
     name = _names(directory / FILE, changed_ns).get(token)
     name = name or next((grant.name for grant in earlier if token_id(grant.verifier) == token), None)
     return f"token {name}" if name else f"a token with the id {token.hex()}"
+
+
+def without_verifiers(value: bytes) -> bytes:
+    """A record of the controllers as it may be shown. In a list of tokens, each verifier becomes a text of the same length
+    with the token's id: who has a verifier can pose as a server."""
+    from shardkv.ctrler.config_store import unpack_grants  # which loads Trio
+
+    with suppress(CodecError):
+        for grant in unpack_grants(value):
+            value = value.replace(grant.verifier, f"hidden, its id: {token_id(grant.verifier).hex()}".encode())
+    return value
 
 
 @lru_cache(maxsize=64)

@@ -68,6 +68,7 @@ VERBS = {
     "sessions": Verb("state:sessions", complete=True),
     "history": Verb("history:history", complete=True),
     "tokens": Verb("history:token_names", over_network=False),
+    "access": Verb("history:access", over_network=False),
     "replay": Verb("replay:replay", complete=True),
     "export": Verb("export:export_peer", over_network=False),
     "import": Verb("export:restore_peer", over_network=False),

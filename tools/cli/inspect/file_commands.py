@@ -9,6 +9,7 @@ import click
 from shardkv.peer.first_format import is_old_peer, way_on
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, show
+from shardkv.tools.failure import warn
 from shardkv.tools.inspect.reader import ask
 from shardkv.tools.inspect.words import Row
 
@@ -53,7 +54,8 @@ def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> N
 
     DIR is FOLDER/server-GROUP-NUMBER, with the numbers of the exported peer. Import every peer of the cluster into
     one FOLDER, the controllers (server-0-...) first. Then `shardkv up --dir FOLDER` runs them. Exports that do not
-    fit together are refused. The next version of each key jumps, as after `shardkv restore`.
+    fit together are refused. The next version of each key jumps, as after `shardkv restore`. The tokens that a
+    controller had at its export work again, and are named.
 
     \b
     Example: shardkv inspect import server-0-0.skv restored/server-0-0
@@ -68,6 +70,10 @@ def import_(file: Path, directory: Path, same_cluster: bool, as_json: bool) -> N
         return _verified(found)
 
     show(ask("move" if same_cluster else "import", file, directory), as_json, text)
+    if not is_old_peer(directory):  # the first release had no tokens
+        (found,) = ask("access", directory, same_cluster=same_cluster)
+        for line in found["lines"]:
+            warn(line)
 
 
 def _verified(found: Row) -> str:
