@@ -99,6 +99,7 @@ def up(
     --json: started [name], running [name], troubles {name: text}.
     """
     from shardkv.tools.cluster.local import Layout
+    from shardkv.tools.cluster.old_keys import access_lines
 
     with one_line_errors():
         _check_layout(folder)
@@ -122,7 +123,7 @@ def up(
             put_out({"started": report.started, "running": report.running, "troubles": report.troubles})
         else:
             click.echo(f"{folder}: {len(report.started)} peers started, {len(report.running)} were running already")
-        for text in report.troubles.values():
+        for text in (*(access_lines(folder, cluster.manifest) if source else ()), *report.troubles.values()):
             click.echo(f"shardkv: {text}", err=True)
         if not detach and not report.running:
             await _until_told(cluster)

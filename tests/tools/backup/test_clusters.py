@@ -160,13 +160,17 @@ async def test_the_floor_of_a_restored_folder_goes_into_a_cluster_and_tokens_com
     file = await folder_backup(tmp_path, 5)
     floor = (await do("restore", file, "--folder", tmp_path / "again", "--json"))["floor"]
     async with ended(tmp_path / "a") as a, ended(tmp_path / "c") as c, ended(tmp_path / "d") as d:
-        await do("up", "--detach", "--dir", a.folder, "--from", tmp_path / "again", "--ctrl-peers=1", "--replicas=1")
+        said = await do(
+            "up", "--detach", "--dir", a.folder, "--from", tmp_path / "again", "--ctrl-peers=1", "--replicas=1"
+        )
+        assert "No other token was taken over" in said and "TLS of the new cluster is off" in said
         assert (await do("put", "k1", "x", "--dir", a.folder, "--json"))["version"] > floor
         assert str(number_for(floor)) in await do("ctrl", "query", "--dir", a.folder)
         await do("token", "add", "shop", "--dir", a.folder)
         await do("backup", tmp_path / "with-token", "--dir", a.folder)
-        assert "left out" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
-        await do("restore", tmp_path / "with-token", "--dir", d.folder, "--tokens")
+        assert "left out: 1" in await do("restore", tmp_path / "with-token", "--dir", c.folder)
+        said = await do("restore", tmp_path / "with-token", "--dir", d.folder, "--tokens")
+        assert "removed since: shop (write)" in said and "TLS of the new cluster is off" in said
         assert ["shop" in await do("token", "list", "--dir", one.folder) for one in (c, d)] == [False, True]
 
 
