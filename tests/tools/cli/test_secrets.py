@@ -1,0 +1,206 @@
+"""No output shows a secret, a refusal is never told as silence, and a copy of a cluster names the tokens that it revives."""
+
+import io
+import json
+import os
+import shutil
+import subprocess
+import sys
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+import trio.testing
+
+import shardkv
+from shardkv.client.api import _located
+from shardkv.client.group_caller import GroupCaller
+from shardkv.peer.tokens import Grant
+from shardkv.raftlog.net.access import Role, Token, token_id
+from shardkv.raftlog.net.base import CallFailed, Denied, was_turned_away
+from shardkv.redis.actions import RedisError
+from shardkv.redis.protocol import encode
+from shardkv.tools.cli.top import Sample, frame, picture
+from shardkv.tools.cluster.old_keys import access_lines
+from shardkv.tools.cluster.peer_calls import peer_row
+from shardkv.tools.cluster.settings import GroupSpec, Manifest, certificate_files, need_manifest
+from shardkv.tools.inspect.export import BadFile, ExportReader
+from tests.tools.cluster.test_init_tls import command, controller
+
+TOKEN = Token(Random(1).randbytes(32))
+
+
+def shows(text, secret):
+    """Whether six bytes in a row of the secret are in the text, in hex or as Python writes bytes."""
+    parts = [secret[at : at + 6] for at in range(len(secret) - 5)]
+    return any(part.hex() in text.lower() or repr(part)[2:-1] in text for part in parts)
+
+
+def one_peer_each(*addresses, **fields):
+    return Manifest(bytes(16), {gid: GroupSpec.fresh((at,)) for gid, at in enumerate(addresses)}, **fields)
+
+
+# --- secrets ---------------------------------------------------------------------------------------------------------
+
+
+def test_no_object_and_no_error_of_the_library_shows_a_token(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHARDKV_TOKEN", TOKEN.text)
+    manifest = one_peer_each("127.0.0.1:1", secret=TOKEN)
+    things = [manifest, manifest.settings(tmp_path, 0, 0), Grant("a", TOKEN.verifier, Role.READ, 0)]
+    things += [_located("127.0.0.1:1", {}), encode(RedisError(f"ERR unknown command '{TOKEN.text}'"), 2)]
+    for where, ca in (
+        (TOKEN.text, ""),
+        (f"tls:{TOKEN.text}", ""),
+        ([f"redis://:{TOKEN.text}@a:1"], ""),
+        ("a:1", TOKEN.text),
+    ):
+        with pytest.raises(ValueError, match="hidden") as raised:
+            _located(where, {"ca": ca})
+        things += [raised.value, raised.value.__cause__]
+    assert not shows(repr(things), TOKEN.secret) and not shows(repr(things), TOKEN.verifier)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("words", "variable"),
+    [
+        ("status {}", "UNUSED"),
+        ("inspect {}", "UNUSED"),
+        ("get k --deadline tls:{}", "UNUSED"),
+        ("status", "SHARDKV_DIR"),
+    ],
+)
+def test_a_token_in_the_wrong_place_is_not_repeated(tmp_path, words, variable):
+    line = [sys.executable, "-m", "shardkv", *words.format(TOKEN.text).split()]
+    done = subprocess.run(line, capture_output=True, text=True, cwd=tmp_path, env=os.environ | {variable: TOKEN.text})
+    assert done.returncode == 2 and "(hidden)" in done.stderr and not shows(done.stdout + done.stderr, TOKEN.secret)
+
+
+def test_a_file_of_another_kind_is_not_quoted():
+    with pytest.raises(BadFile, match=r"^admin.token is not an export of shardkv$"):
+        ExportReader(io.BytesIO(TOKEN.text.encode()), "admin.token")
+
+
+@pytest.fixture(scope="module", params=["kvraft", "kvsrv"])
+def stopped(request, tmp_path_factory):
+    """A stopped cluster without TLS, its token `leaver`, and what a caller with TLS was told while it ran."""
+    folder = tmp_path_factory.mktemp("secrets") / "data"
+    shape = ("--ctrl-peers=1", "--groups=1", "--replicas=1", "--shards=1", f"--store={request.param}")
+    try:
+        up = command("up", "--detach", "--dir", folder, *shape, token=f"tls:{TOKEN.text}")
+        assert up.exit_code == 0, up.output
+        for name in ("gone", "leaver"):
+            token = command("token", "add", name, "--role", "admin", "--dir", folder).stdout
+        assert command("token", "remove", "gone", "--dir", folder).exit_code == 0
+        at = need_manifest(folder).controllers[0]
+        refused = command("token", "list", "--connect", at, token=f"tls:{TOKEN.text}")
+    finally:
+        command("down", "--dir", folder)
+    return SimpleNamespace(folder=folder, token=Token.parse(token), refused=refused, has_log=request.param == "kvraft")
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_no_view_of_a_controller_shows_a_verifier(stopped):
+    views = ["get {} tokens --json", "get {} tokens --hex", "scan {}", "scan {} --hex"]
+    if stopped.has_log:
+        views += [
+            "log {} --json",
+            "log {} --json --hex",
+            "log {} --raw",
+            "log {} --format diag",
+            "history {} tokens --json",
+        ]
+        views += ["replay {} --to-index commit --key tokens"]
+    stands_in = token_id(stopped.token.verifier).hex()
+    for view in views:
+        words = view.replace("tokens --hex", f"{b'tokens'.hex()} --hex").format(stopped.folder / "server-0-0").split()
+        text = command("inspect", *words).output
+        assert stands_in in text or stands_in.encode().hex() in text, (view, text[-300:])
+        assert not shows(text, stopped.token.verifier), view
+
+
+# --- copies ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_an_import_names_the_tokens_that_work_again(stopped, tmp_path):
+    assert command("inspect", "export", stopped.folder / "server-0-0", tmp_path / "file").exit_code == 0
+    new = command("inspect", "import", tmp_path / "file", tmp_path / "new/server-0-0", "--json")
+    assert json.loads(new.stdout)["records"] and "TLS of the new cluster is off" in new.stderr
+    moved = command("inspect", "import", tmp_path / "file", tmp_path / "moved", "--same-cluster")
+    assert all("removed since: leaver (admin). " in done.stderr for done in (new, moved))
+
+
+@pytest.mark.parametrize(
+    ("encrypt", "host", "said"),
+    [
+        (None, "127.0.0.1", "off: its peers listen only on this machine"),
+        (None, "10.0.0.1", "on between machines"),
+        (True, "127.0.0.1", "on for all connections"),
+        (False, "10.0.0.1", "off, also between machines"),
+    ],
+)
+def test_a_copy_says_whether_it_has_tls(tmp_path, encrypt, host, said):
+    assert said in access_lines(tmp_path, one_peer_each(f"{host}:1", secret=Token(TOKEN.secret, encrypt)))[1]
+
+
+# --- refusals --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_peer_without_tls_says_so(stopped):
+    assert stopped.refused.exit_code == 2 and "refused: this server has no TLS" in stopped.refused.stderr
+
+
+def test_a_peer_that_is_down_does_not_hide_the_refusal_of_another():
+    async def call(address, *arguments, **options):
+        await trio.sleep(0.01)
+        raise Denied("a:1: no such token") if address == "a:1" else CallFailed("down", sent=False)
+
+    async def ask():
+        await GroupCaller(SimpleNamespace(call=call), 1, ["a:1", "b:1"], rng=Random(0)).call(1, [], deadline_s=3)
+
+    with pytest.raises(shardkv.Unavailable, match="were refused for 3 s: a:1: no such token") as raised:
+        trio.run(ask, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert was_turned_away(raised.value)
+
+
+def test_top_shows_who_refuses():
+    shown = picture(frame(None, Sample(0.0, [peer_row(1, 0, "a:1", None, "no such token")], None)))
+    lines = [str(line) for line in shown.renderables[2:]]
+    assert lines == ["group 1      0/1 up, 1 refused: not checked", "server-1-0: no such token"]
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_wrong_authority_and_a_weak_token_are_told_as_refusals(tmp_path, monkeypatch):
+    own, other = tmp_path / "own", tmp_path / "other"
+    with controller(own, "--tls") as port:
+        at = f"127.0.0.1:{port}"
+        weak = command("token", "add", "weak", "--role", "read", "--dir", own, "--deadline", "60").stdout
+        other.mkdir()
+        for name in ("cluster.toml", "ca.crt"):
+            shutil.copy(own / name, other)
+        assert "role admin" in command("peer", "stop", "server-0-0", "--dir", other, token=weak).stderr
+        (other / "ca.crt").write_text(certificate_files([])["ca.crt"])
+        for line in ("get k --deadline 2", "ctrl query --deadline 2", "upgrade", "status", "ctrl rebuild --deadline 2"):
+            done = command(*line.split(), "--dir", other, token=weak)
+            assert done.exit_code == 3 and "certificate is not accepted" in done.stderr, (line, done.output)
+            assert not any(word in done.stderr for word in ("answer", "silent", "must run", "renew")), done.stderr
+        line = [sys.executable, "-m", "shardkv", "watch", "k", "--dir", other]
+        with subprocess.Popen(
+            line, stderr=subprocess.PIPE, text=True, env=os.environ | {"SHARDKV_TOKEN": weak}
+        ) as watch:
+            try:
+                assert "refused, and trying again" in watch.stderr.readline()
+            finally:
+                watch.kill()
+        monkeypatch.setenv("SHARDKV_CA", str(other / "ca.crt"))
+        assert "were refused" in command("ctrl", "renew", "--dir", own).stderr
+        monkeypatch.delenv("SHARDKV_CA")
+        told = command("inspect", "info", at, token=f"tls:{TOKEN.text}").stderr
+        assert "refused: this cluster does not know the token" in told and "answer" not in told
