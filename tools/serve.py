@@ -41,7 +41,7 @@ from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
-from shardkv.tools.cluster.settings import read_settings, refuse_other_shards
+from shardkv.tools.cluster.peer_file import read_settings, refuse_other_shards
 from shardkv.tools.cluster.toml_file import SettingsError, exposure
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.settings` reads and writes its file.
+"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.peer_file` reads and writes its file.
 
 Every command that finds a cluster imports this module, so it must stay cheap.
 """
@@ -23,8 +23,14 @@ if TYPE_CHECKING:
     from shardkv.store.stamp import Stamp
 
 
+@dataclass(frozen=True, kw_only=True)
+class Tuning:
+    """Settings for a whole cluster. `Layout`, `Manifest` and `PeerSettings` inherit them, and each has a row in
+    `shardkv.tools.cluster.setting_table`. Older ones are fields of these classes, because programs give them by position."""
+
+
 @dataclass(frozen=True)
-class PeerSettings:
+class PeerSettings(Tuning):
     """The settings of one peer."""
 
     cluster: bytes

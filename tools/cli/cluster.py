@@ -21,8 +21,8 @@ from shardkv.tools.cli.common import (
     tell,
     told_to_end,
 )
-from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.cli.serve import checked_addresses
+from shardkv.tools.cli.serve import checked_addresses, setting_options
+from shardkv.tools.cluster.setting_table import fields_of, option_name
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
 
@@ -41,19 +41,7 @@ def _do(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
 @click.option("--ctrl-peers", default=3, show_default=True, help="Controller peers of a new cluster (1, 3, 5, 7).")
 @click.option("--groups", default=2, show_default=True, help="Shard groups of a new cluster.")
 @click.option("--replicas", default=3, show_default=True, help="Peers of each shard group.")
-@click.option(
-    "--shards", default=12, type=click.IntRange(1, 1 << 14), show_default=True, help="Shards of a new cluster."
-)
-@click.option("--store", type=click.Choice(["kvraft", "kvsrv"]), default="kvraft", show_default=True)
-@click.option("--lease-reads", is_flag=True, help="Leaders of a new cluster answer gets under their lease.")
-@click.option(
-    "--keep-exports",
-    cls=RenamedOption,
-    default=0,
-    type=click.IntRange(0),
-    metavar="N",
-    help="Each peer of a new cluster keeps N exports of its disk, one per compaction of its log, for `inspect replay`.",
-)
+@setting_options(lambda row: row.up)
 @click.option(
     "--redis",
     default=0,
@@ -79,15 +67,12 @@ def up(
     ctrl_peers: int,
     groups: int,
     replicas: int,
-    shards: int,
-    store: str,
-    lease_reads: bool,
-    keep_exports: int,
     redis: int,
     source: Path | None,
     detach: bool,
     folder: Path,
     as_json: bool,
+    **settings: Any,
 ) -> None:
     """Start a cluster on this machine. If there is one already, start it again with its data.
 
@@ -102,20 +87,17 @@ def up(
 
     with one_line_errors():
         _check_layout(folder)
-        _advise(folder, redis, shards)
+        _advise(folder, redis, settings["shards"])
 
     async def work(cluster: Any) -> None:
-        with _keys_in(source, folder, shards) as keys:
+        with _keys_in(source, folder, settings["shards"]) as keys:
             layout = Layout(
-                ctrl_peers=1 if store == "kvsrv" and not _given("ctrl_peers") else ctrl_peers,
+                ctrl_peers=1 if settings["store"] == "kvsrv" and not _given("ctrl_peers") else ctrl_peers,
                 groups=groups,
                 replicas=replicas,
-                store=store,
-                lease_reads=lease_reads,
-                keep_exports=keep_exports,
-                shards=shards,
                 redis=redis,
                 source=keys,
+                **settings,
             )
             report = await cluster.up(layout)
         if as_json:
@@ -189,15 +171,13 @@ def _check_layout(folder: Path) -> None:
     manifest = read_manifest(folder)
     if manifest is None:
         return
-    there: dict[str, Any] = {"ctrl_peers": len(manifest.controllers), "store": manifest.store}
-    there["keep_exports"], there["shards"] = manifest.keep_exports, manifest.shards
+    there = {"ctrl_peers": len(manifest.controllers), **fields_of(manifest)}
     there["groups"] = sum(gid > 0 and group.active for gid, group in manifest.groups.items())
-    there["lease_reads"] = manifest.lease_reads
     there["replicas"] = max(len(group.addresses) for gid, group in manifest.groups.items() if gid)
     for option, value in there.items():
-        asked = click.get_current_context().params[option]
+        asked = click.get_current_context().params.get(option)
         if _given(option) and asked != value:
-            name = f"--{option.replace('_', '-')}" + (f" {asked}" if asked is not True else "")
+            name = option_name(option) + (f" {asked}" if asked is not True else "")
             made = f"with {value}" if value is not False else "without"
             fail(f"{name}: the cluster in {folder} was made {made}, and `up` does not change it", USAGE)
 

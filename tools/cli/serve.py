@@ -4,18 +4,47 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
+from shardkv.tools.cli.legacy import OPTIONS, RenamedOption
+from shardkv.tools.cluster.setting_table import BOOLEAN, CLUSTER_WIDE, MAX_GROUP_PEERS, REQUIRED, Setting, option_name
 from shardkv.tools.failure import USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.settings import Manifest
+
+
+Command = Callable[..., None]
+
+
+def setting_options(help_of: Callable[[Setting], str | None]) -> Callable[[Command], Command]:
+    """Give a command an option for each setting of a whole cluster that has a help."""
+
+    def decorate(command: Command) -> Command:
+        for row in reversed(CLUSTER_WIDE):
+            if (text := help_of(row)) is not None:
+                command = click.option(option_name(row.key), help=text or None, **_how_to_give(row))(command)
+        return command
+
+    return decorate
+
+
+def _how_to_give(row: Setting) -> dict[str, Any]:
+    if row.kind is BOOLEAN:
+        return {"is_flag": True}
+    default, allowed = row.usual if row.default is REQUIRED else row.default, row.kind.allowed
+    assert allowed is not None, "an option is a flag, an integer or a choice"
+    if option_name(row.key) in OPTIONS:  # its range was offered without an end; `Layout` refuses what is above
+        return {"cls": RenamedOption, "default": default, "type": click.IntRange(0), "metavar": "N"}
+    kind = click.IntRange(allowed[0], allowed[-1]) if isinstance(allowed, range) else click.Choice(allowed)
+    return {"default": default, "type": kind, "show_default": True}
 
 
 @click.command()
@@ -31,11 +60,7 @@ if TYPE_CHECKING:
     metavar="HOST:PORT,...",
     help="The peers of a shard group; once for each group. They are numbered from 1 in this order.",
 )
-@click.option(
-    "--shards", default=12, type=click.IntRange(1, 1 << 14), show_default=True, help="It never changes later."
-)
-@click.option("--store", type=click.Choice(["kvraft", "kvsrv"]), default="kvraft", show_default=True)
-@click.option("--lease-reads", is_flag=True, help="Leaders answer gets under their lease.")
+@setting_options(lambda row: row.init)
 @click.option("--tls", is_flag=True, help="Also encrypt connections within one machine.")
 @click.option("--insecure", is_flag=True, help="Encrypt nothing. Only for a network that you trust.")
 @json_option
@@ -43,12 +68,10 @@ def init(
     folder: Path,
     controllers: tuple[str, ...],
     groups: tuple[str, ...],
-    shards: int,
-    store: str,
-    lease_reads: bool,
     tls: bool,
     insecure: bool,
     as_json: bool,
+    **settings: Any,
 ) -> None:
     """Write the settings files of a cluster on several machines into the directory --out.
 
@@ -80,17 +103,15 @@ def init(
     if len(set(everywhere)) != len(everywhere):
         twice = next(address for address in everywhere if everywhere.count(address) > 1)
         fail(f"{twice} is the address of two peers", USAGE)
-    if store == "kvsrv" and len(specs[0].addresses) != 1:
+    if settings["store"] == "kvsrv" and len(specs[0].addresses) != 1:
         fail(f"--ctrl: a kvsrv is one server, not {len(specs[0].addresses)}", USAGE)
     manifest = Manifest(
         new_cluster_id(),
         specs,
-        shards=shards,
-        store=store,
         local=False,
-        lease_reads=lease_reads,
         secret=new_token(encrypt),
         token=replace(operators_token(), encrypt=encrypt),
+        **settings,
     )
     far = not all(is_loopback(parse_address(address)[0]) for address in everywhere)
     _write(folder, manifest, _certificates(manifest.names()) if tls or (far and not insecure) else {})
@@ -136,7 +157,6 @@ def _certificates(names: list[str]) -> dict[str, str]:
 def checked_addresses(option: str, texts: str) -> tuple[str, ...]:
     """The addresses of one group, from an option."""
     from shardkv.raftlog.net.address import address_list
-    from shardkv.tools.cluster.settings import MAX_GROUP_PEERS
 
     try:
         found = address_list(texts)

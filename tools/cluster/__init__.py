@@ -1,7 +1,10 @@
 """Clusters of real processes: their files, their peers, and calls about them.
 
 toml_file, toml_edit      read, write and change TOML files
-claim, settings           the directory of a cluster, and the settings files of peers and clusters
+setting_table             one row for each key of the settings files
+peer_file, manifest       the file of a peer, and `cluster.toml`
+token_files, certificates the secrets beside them
+claim, settings           the directory of a cluster; what other tools use of the five modules above
 fork_server, processes    start peers, find them again, send them signals
 members, new_files        add and remove peers; the files of peers and groups that come later
 peer_calls                calls about peers: their state, the leader of a group

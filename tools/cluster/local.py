@@ -23,7 +23,7 @@ from pathlib import Path
 
 import trio
 
-from shardkv.peer.settings import PeerSettings
+from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
 from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
 from shardkv.raftlog.net.address import parse_address
@@ -58,8 +58,8 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
+from shardkv.tools.cluster.setting_table import fields_of, option_name, wrong_option
 from shardkv.tools.cluster.settings import (
-    MAX_EXPORTS,
     MAX_GROUP_PEERS,
     GroupSpec,
     Manifest,
@@ -88,7 +88,7 @@ class WrongCall(ClusterError):
 
 @with_old_members
 @dataclass(frozen=True)
-class Layout:
+class Layout(Tuning):
     """What a new cluster consists of: `ctrl_peers` controllers, and `groups` shard groups of `replicas` peers.
 
     With `join`, all groups share the shards from the beginning. Otherwise group 1 owns all, and the others wait. Each
@@ -110,9 +110,9 @@ class Layout:
     def __post_init__(self) -> None:
         for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
             if not 1 <= getattr(self, name) <= most:
-                raise WrongCall(f"--{name.replace('_', '-')} {getattr(self, name)}: it must be 1..{most}")
-        if not 0 <= self.keep_exports <= MAX_EXPORTS:
-            raise WrongCall(f"--keep-exports {self.keep_exports}: it must be 0..{MAX_EXPORTS}")
+                raise WrongCall(f"{option_name(name)} {getattr(self, name)}: it must be 1..{most}")
+        if wrong := wrong_option(fields_of(self)):
+            raise WrongCall(wrong)
         if self.store == "kvsrv" and self.ctrl_peers != 1:
             raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
 
@@ -126,13 +126,10 @@ class Layout:
         return Manifest(
             new_cluster_id(),
             groups,
-            self.shards,
-            self.store,
             join=self.join,
-            lease_reads=self.lease_reads,
-            keep_exports=self.keep_exports,
             redis=self.redis,
             source=self.source_hash,
+            **fields_of(self),
         )
 
     @property

@@ -119,13 +119,8 @@ class TomlTable:
             raise self.wrong(key, f"must be true or false, not {_shown(value)}")
         return value
 
-    def file(self, key: str) -> Path | None:
-        """A path, relative to this file. None if the key is missing. Links are not followed, because renewing a
-        certificate may change them."""
-        return self.place(key) if key in self else None
-
     def place(self, key: str) -> Path:
-        """As `file`, for a key that is required."""
+        """A path, relative to this file. Links are not followed, because renewing a certificate may change them."""
         try:
             return user_path(self.text(key), self.path.parent.resolve())
         except ValueError as error:
