@@ -19,7 +19,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from shardkv.raftlog.net.address import address_list
-from shardkv.user_files import read_toml
+from shardkv.user_files import read_toml, without_secrets
 
 DEFAULT_FOLDER = "shardkv-data"
 """The cluster's directory, if nobody names one."""
@@ -83,4 +83,4 @@ def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
     except OSError as error:
         raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error
     except ValueError as error:
-        raise ValueError(f"{folder / MANIFEST_FILE}: {error}") from error
+        raise ValueError(f"{folder / MANIFEST_FILE}: {without_secrets(str(error))}") from None

@@ -142,7 +142,19 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except ValueError as error:  # also for a number with thousands of digits
-        raise BadText(f"not TOML: {error}{_lookalike(text, str(error))}") from error
+        raise BadText(f"not TOML: {without_secrets(str(error))}{_lookalike(text, str(error))}") from None
+
+
+def without_secrets(text: str) -> str:
+    """Text from a user's file, fit for a message. People paste secrets anywhere, and messages go to logs. So each word that
+    may be a part of a token (hex digits) or of a private key (base64) is replaced."""
+
+    def checked(word: re.Match[str]) -> str:
+        is_base64 = len(word[0]) >= 24 and word[0].lower() != word[0] != word[0].upper()
+        return "<hidden>" if is_base64 or re.search("(?i)[0-9a-f]{8}", word[0]) else word[0]
+
+    in_groups = r"(?i)\b[0-9a-f]{2,}(?:[ :_-][0-9a-f]{2,}){5,}"
+    return re.sub(r"[\w+/]+", checked, re.sub(in_groups, "<hidden>", text))
 
 
 def _lookalike(text: str, message: str) -> str:

@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
-from shardkv.user_files import read_toml
+from shardkv.user_files import read_toml, without_secrets
 
 ASIDE = ".replaced"
 """`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
@@ -131,5 +131,7 @@ def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
         return ClusterFolder(path, False, unreadable=error.strerror or str(error))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         return ClusterFolder(
-            path, False, unreadable=f"it is not the file of a cluster ({type(error).__name__}: {error})"
+            path,
+            False,
+            unreadable=f"it is not the file of a cluster ({type(error).__name__}: {without_secrets(str(error))})",
         )
