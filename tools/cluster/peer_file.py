@@ -3,7 +3,6 @@ time. `setting_table` has its keys."""
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Container
 from dataclasses import replace
@@ -26,10 +25,11 @@ from shardkv.tools.cluster.toml_edit import TomlEdit
 from shardkv.tools.cluster.toml_file import (
     SettingsError,
     TomlTable,
+    shown,
     toml_text,
     write_durably,
 )
-from shardkv.user_files import read_toml
+from shardkv.user_files import read_toml, without_secrets
 
 FORMAT = 1
 """Of `cluster.toml`, and of a peer's file without a level."""
@@ -82,7 +82,7 @@ def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
     except (OSError, ValueError):
         return  # a peer does not need it
     if found.get("cluster") == settings.cluster.hex() and found.get("shards", settings.shards) != settings.shards:
-        raise SettingsError(f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {found['shards']!r:.20}")
+        raise SettingsError(f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {shown(found['shards'])}")
 
 
 def _check(settings: PeerSettings, found: TomlTable) -> None:
@@ -93,14 +93,17 @@ def _check(settings: PeerSettings, found: TomlTable) -> None:
     if settings.cert is None and (settings.key or settings.ca):
         raise found.wrong("cert", "is missing: `key` and `ca` need it")
     if settings.cert is None and settings.encrypt is not False and not is_loopback(host):
-        raise found.wrong("listen", f"other machines can reach {host}: this needs a certificate (`shardkv init`)")
+        raise found.wrong(
+            "listen", f"other machines can reach {without_secrets(host)}: this needs a certificate (`shardkv init`)"
+        )
     if settings.redis is not None:
         if settings.gid == 0:
             raise found.wrong(
                 "redis", "the controllers do not answer Redis' clients, only the peers of shard groups do"
             )
         if settings.encrypt is not False and not is_loopback(settings.redis[0]):
-            raise found.wrong("redis", f"other machines can reach {settings.redis[0]}, and this port is not encrypted")
+            host = without_secrets(settings.redis[0])
+            raise found.wrong("redis", f"other machines can reach {host}, and this port is not encrypted")
 
 
 def settings_text(settings: PeerSettings, base: Path) -> str:
@@ -162,7 +165,7 @@ def follow_manifest(path: Path, settings: PeerSettings, overrule: Container[str]
         elif differs:
             file.set(key, value)
         if differs and there is not None and key not in overrule and key not in ("format", "routes"):
-            was = "" if key in ("secret", "admin", "peers") else f" (it was {json.dumps(there)})"
+            was = "" if key in ("secret", "admin", "peers") else f" (it was {shown(there)})"
             replaced.append(f"{path}: `{key}` is set from the cluster's files{was}: to change it, edit those")
     file.save(secret=True)
     return replaced

@@ -2,12 +2,16 @@
 
 **The rule**: each mistake in a file becomes a `SettingsError` of one line. It names the file and the key, and says
 what would be right. A `TomlTable` also rejects keys that nobody asked for, so a typing error does not go unnoticed.
+
+**No error shows a secret**, wherever it was pasted. Put nothing from a file into a message except through `shown` or
+`without_secrets`.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -15,10 +19,10 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.access import TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_list, address_text, parse_address
 from shardkv.store.directory import sync_directory
-from shardkv.user_files import read_toml, user_path
+from shardkv.user_files import read_toml, user_path, without_secrets
 
 SECRET_MODE = 0o600
 
@@ -40,7 +44,7 @@ def reading(path: Path) -> Iterator[None]:
     except OSError as error:
         raise SettingsError(f"{path}: cannot be read: {error.strerror}") from error
     except ValueError as error:
-        raise SettingsError(f"{path}: {error}") from error
+        raise SettingsError(f"{path}: {without_secrets(str(error))}") from None
 
 
 @dataclass
@@ -64,7 +68,8 @@ class TomlTable:
 
     def wrong(self, key: str, why: str) -> SettingsError:
         """The error that says `why` the value of `key` is wrong."""
-        return SettingsError(f"{self.path}: {self.prefix}{key}: {why}")
+        name = f"{without_secrets(key):.80}" if key.isprintable() else shown(key)
+        return SettingsError(f"{self.path}: {self.prefix}{name}: {why}")
 
     def end(self) -> None:
         """Reject the file if it has a key that nobody asked for."""
@@ -74,7 +79,7 @@ class TomlTable:
                 hint = f"; did you mean {self.prefix}{near[0]}?" if near else ""
                 if self.prefix and not near:
                     hint = f"; if it is not meant for [{self.prefix[:-1]}], move it above the first [table]"
-                raise SettingsError(f"{self.path}: {self.prefix}{key}: unknown key{hint}")
+                raise self.wrong(key, f"unknown key{hint}")
 
     def _value(self, key: str, default: Any = None) -> Any:
         self.asked.add(key)
@@ -93,7 +98,7 @@ class TomlTable:
         """A string that is not empty."""
         value = self._value(key, default)
         if type(value) is not str or not value:
-            raise self.wrong(key, f"must be text in quotes, not {_shown(value)}")
+            raise self.wrong(key, f"must be text in quotes, not {shown(value)}")
         return value
 
     def integer(self, key: str, least: int, most: int, default: int | None = None) -> int:
@@ -102,81 +107,101 @@ class TomlTable:
         if type(value) is not int or not least <= value <= most:
             allowed = f"an integer of {least}..{most}" if least < most else str(least)
             quotes = ": write it without quotes" if type(value) is str and value.strip().isdecimal() else ""
-            raise self.wrong(key, f"must be {allowed}, not {_shown(value)}{quotes}")
+            raise self.wrong(key, f"must be {allowed}, not {shown(value)}{quotes}")
         return value
 
     def version(self, key: str, newest: int, default: int | None = None) -> int:
         """The number of a format, from 1 to `newest`."""
         value = self._value(key, default)
         if type(value) is int and value > newest:
-            raise self.wrong(key, f"is {value}, but this program reads up to {newest}: use a newer program")
+            raise self.wrong(key, f"is {shown(value)}, but this program reads up to {newest}: use a newer program")
         return self.integer(key, 1, newest, default)
 
     def boolean(self, key: str, default: bool) -> bool:
         """True or false."""
         value = self._value(key, default)
         if type(value) is not bool:
-            raise self.wrong(key, f"must be true or false, not {_shown(value)}")
+            raise self.wrong(key, f"must be true or false, not {shown(value)}")
         return value
 
     def place(self, key: str) -> Path:
         """A path, relative to this file. Links are not followed, because renewing a certificate may change them."""
+        text = self.text(key)
         try:
-            return user_path(self.text(key), self.path.parent.resolve())
+            path = user_path(text, self.path.parent.resolve())
         except ValueError as error:
-            raise self.wrong(key, str(error)) from error
+            raise self.wrong(key, without_secrets(str(error))) from None
+        # Whoever misses the file would name it. Whole paths may have long ids, such as those of containers.
+        is_secret = "PRIVATE KEY-----" in text or ("/" not in text and re.search("(?i)[0-9a-f]{33}", text))
+        if is_secret and not os.path.lexists(path):
+            raise self.wrong(key, "must be a path, but looks like a token or a private key")
+        return path
+
+    def _digits(self, key: str, length: int) -> str:
+        value = self._value(key)
+        if type(value) is not str:
+            raise self.wrong(key, f"must be one text in quotes, with {2 * length} hex digits")
+        return value.strip()
 
     def token(self, key: str) -> Token:
         """A token. An error does not show it."""
         try:
-            return Token.parse(self.text(key))
+            return Token.parse(self._digits(key, TOKEN_BYTES))
         except ValueError as error:
-            raise self.wrong(key, str(error)) from error
+            raise self.wrong(key, without_secrets(str(error))) from None
 
     def hex(self, key: str, length: int) -> bytes:
-        """`length` bytes in hex."""
-        text = self.text(key).strip()
+        """`length` bytes in hex. An error does not show them."""
+        text = self._digits(key, length)
         try:
             value = bytes.fromhex(text)
         except ValueError:
             value = b""
         if len(value) != length or len(text) != 2 * length:
-            raise self.wrong(key, f"must be {length} bytes as {2 * length} hex digits, not {_shown(text)}")
+            has = "other characters" if len(text) == 2 * length else f"{len(text)} characters"
+            raise self.wrong(key, f"must be {length} bytes as {2 * length} hex digits, but has {has}")
         return value
 
     def choice(self, key: str, choices: tuple[str, ...], default: str) -> str:
         """One of the `choices`."""
         value = self.text(key, default).strip()
         if value not in choices:
-            raise self.wrong(key, f"must be one of {', '.join(choices)}, not {_shown(value)}")
+            raise self.wrong(key, f"must be one of {', '.join(choices)}, not {shown(value)}")
         return value
 
     def address(self, key: str) -> Address:
         """An address."""
         return self._address(key, self.text(key))
 
+    def _refuse_token_as_host(self, key: str, text: str) -> None:
+        """Addresses are shown everywhere. No host has such a name: a label has at most 63 characters."""
+        if re.search("(?i)[0-9a-f]{64}", text):
+            raise self.wrong(key, "must be host:port, but looks like a token")
+
     def _address(self, key: str, text: str) -> Address:
+        self._refuse_token_as_host(key, text)
         try:
             return parse_address(text.strip())
         except ValueError as error:
-            raise self.wrong(key, str(error)) from error
+            raise self.wrong(key, without_secrets(str(error))) from None
 
     def addresses(self, key: str) -> tuple[str, ...]:
         """A list of at least one address."""
         found = self._value(key)
         listed = [found] if type(found) is str else found
         if type(listed) is not list or not listed or any(type(text) is not str for text in listed):
-            raise self.wrong(key, f'must be a list like ["127.0.0.1:20001"], not {_shown(found)}')
+            raise self.wrong(key, f'must be a list like ["127.0.0.1:20001"], not {shown(found)}')
+        self._refuse_token_as_host(key, ",".join(listed))
         try:
             return address_list(listed)
         except ValueError as error:
-            raise self.wrong(key, str(error)) from error
+            raise self.wrong(key, without_secrets(str(error))) from None
 
     def routes(self, key: str) -> dict[str, str]:
         """A table from address to address. Empty if the key is missing."""
         found = self._value(key, {})
         if type(found) is not dict or any(type(text) is not str for text in found.values()):
-            raise self.wrong(key, f'must be a table with lines like "127.0.0.1:1" = "127.0.0.1:2", not {_shown(found)}')
+            raise self.wrong(key, f'must be a table with lines like "127.0.0.1:1" = "127.0.0.1:2", not {shown(found)}')
         return {
             address_text(self._address(key, meant)): address_text(self._address(key, dialled))
             for meant, dialled in found.items()
@@ -186,33 +211,39 @@ class TomlTable:
         """The table `[key]`."""
         found = self._value(key)
         if type(found) is not dict:
-            raise self.wrong(key, f"must be a table, not {_shown(found)}")
+            raise self.wrong(key, f"must be a table, not {shown(found)}")
         return TomlTable(self.path, found, f"{self.prefix}{key}.")
 
     def integers(self, key: str, least: int, most: int) -> tuple[int, ...]:
         """A list of integers from `least` to `most`."""
         found = self._value(key)
         if type(found) is not list or any(type(value) is not int or not least <= value <= most for value in found):
-            raise self.wrong(key, f"must be a list of integers of {least}..{most}, not {_shown(found)}")
+            raise self.wrong(key, f"must be a list of integers of {least}..{most}, not {shown(found)}")
         return tuple(found)
 
     def numbered(self, key: str, most: int) -> dict[int, TomlTable]:
         """The tables `[key.0]`, `[key.1]` and so on, by number. There must be 1 to `most`."""
         found = self._value(key)
         if type(found) is not dict or not 1 <= len(found) <= most:
-            raise self.wrong(key, f"must be 1..{most} tables [{self.prefix}{key}.0] and so on, not {_shown(found)}")
+            raise self.wrong(key, f"must be 1..{most} tables [{self.prefix}{key}.0] and so on, not {shown(found)}")
         tables = {}
         for name, values in found.items():
             if not (name.isascii() and name.isdecimal() and str(int(name[:10])) == name):
                 raise self.wrong(f"{key}.{name}", "must be a number")
             if type(values) is not dict:
-                raise self.wrong(f"{key}.{name}", f"must be a table, not {_shown(values)}")
+                raise self.wrong(f"{key}.{name}", f"must be a table, not {shown(values)}")
             tables[int(name)] = TomlTable(self.path, values, f"{self.prefix}{key}.{name}.")
         return dict(sorted(tables.items()))
 
 
-def _shown(value: Any) -> str:
-    return f"{json.dumps(value, default=str):.60}"
+def shown(value: Any) -> str:
+    """A value of a file, for a message."""
+    if type(value) is int and value.bit_length() <= 64:
+        return str(value)
+    try:
+        return f"{without_secrets(json.dumps(value, default=str)):.60}"
+    except ValueError:  # Python refuses to write an integer with thousands of digits
+        return "<hidden>"
 
 
 # --- writing ---------------------------------------------------------------------------------------------------------
