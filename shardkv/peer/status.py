@@ -150,6 +150,8 @@ class ReplicaStatus(TypedDict):
     """The group's membership in its log, as `Member`s."""
     followers: NotRequired[list[list[Any]]]
     """If it leads: what it knows of the other members, as `Follower`s."""
+    election_timeout_ms: NotRequired[int]
+    """Only if its settings have another one than the default."""
 
 
 class HostStatus(TypedDict, total=False):

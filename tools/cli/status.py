@@ -33,8 +33,8 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     """Show the state and version of every peer, who leads each group, and how many more failures it survives.
 
     Exit code 1 if a shard is not served, if a group cannot serve, or if a peer is not doing its part: for example, it is
-    dead, paused, cut off, behind or diverged. It waits 3 seconds for an election, a move or a lag to end. It warns 30 days
-    before a certificate expires.
+    dead, paused, cut off, behind or diverged. It waits 3 seconds for an election, a move or a lag to end, and longer if
+    `election_timeout_ms` is set. It warns 30 days before a certificate expires.
 
     \b
     Example: shardkv status

@@ -173,6 +173,11 @@ class Health:
         works = all(group.leader is not None and not any(group.problems.values()) for group in self.used)
         return works and self.routing is not None and not self.unserved
 
+    def election_s(self) -> float:
+        """How much longer than usual an election may take, by the peers' settings: two of the longest time-outs. That also
+        covers the time in which a restarted peer does not vote."""
+        return 4 * max((row.get("election_timeout_ms", 0) for row in running(self.rows)), default=0) / 1000
+
     def may_settle(self) -> bool:
         """See `GroupHealth.may_settle`. A shard may be moving."""
         asked = [0] if self.routing is None else self.unserved.values()

@@ -96,10 +96,11 @@ async def _settled(rpc: RpcClient, start: _Start, only: int | None = None) -> He
     that their leader tells. A shard is not served if it was not in any round."""
     goals: dict[int, int] = {}
     unserved: set[int] | None = None
-    until, pause_s = trio.current_time() + PATIENCE_S, AGAIN_S
+    until, longer_s, pause_s = trio.current_time() + PATIENCE_S, 0.0, AGAIN_S
     while True:
-        last = trio.current_time() >= until
+        last = trio.current_time() >= until + longer_s
         health = await _Round(rpc, start, goals).run()
+        longer_s = max(longer_s, health.election_s())
         if health.routing is not None:
             unserved = set(health.unserved) if unserved is None else unserved & health.unserved.keys()
             health = replace(health, unserved={shard: health.unserved[shard] for shard in sorted(unserved)})
@@ -110,7 +111,7 @@ async def _settled(rpc: RpcClient, start: _Start, only: int | None = None) -> He
         watched = health if only is None else health.groups.get(only, health)
         if last or not watched.may_settle():
             return health
-        await trio.sleep_until(min(until, trio.current_time() + pause_s))
+        await trio.sleep_until(min(until + longer_s, trio.current_time() + pause_s))
         pause_s = min(2 * pause_s, ANSWER_S)
 
 

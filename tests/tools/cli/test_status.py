@@ -170,6 +170,14 @@ def test_a_follower_that_is_always_a_second_late_is_not_behind(status):
     assert status(peers).code == 0 and 1 <= peers.took_s < PATIENCE_S
 
 
+@pytest.mark.parametrize(("told", "code"), [({}, 1), ({"election_timeout_ms": 2000}, 0)])
+def test_an_election_may_take_longer_with_longer_time_outs(status, told, code):
+    peers = Peers(THREE)
+    peers.said[1, 2] |= told
+    peers.meanwhile = lambda now: peers.said[1, 0].update(role="leader" if now > 9 else "candidate")
+    assert status(peers).code == code
+
+
 @pytest.mark.parametrize(("lasts_s", "code"), [(2, 0), (60, 1)])
 def test_a_brief_election_is_no_reason(status, lasts_s, code):
     peers = Peers(THREE)
