@@ -274,7 +274,12 @@ class WatchedCore(RaftCore):
         the wait of its followers."""
         if not self.state.uses_lease and (self._gid, self.state.term) in self._watch.lost:
             return 0.0
-        return self.lease_until() - self._clock()
+        config, left_s = self.state.config, self.lease_until() - self._clock()
+        if self.state.uses_lease:
+            return left_s
+        # Its followers may have shorter time-outs than its own.
+        group = [one.state.config.election_min_s for (gid, _), one in self._watch.latest.items() if gid == self._gid]
+        return left_s - (config.election_min_s - min(group, default=config.election_min_s)) * (1 - config.clock_drift)
 
     def _check_lease(self) -> None:
         """While a leader has a lease, nobody else may be elected in a later term, the leader may not have asked
