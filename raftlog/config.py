@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+ELECTION_MS, ELECTION_MOST_MS = 300, 2000
+"""The range of `election_min_s` in a settings file.
+
+The least is the default, and only a peer that has it may read by a lease. So whatever their files say, its followers refuse
+to vote for as long as the lease lasts. With the most, an election still fits into a client's deadline, and
+`election_max_s` is below `storage_stall_s`."""
+HEARTBEAT_MS, HEARTBEAT_MOST_MS = 100, 250
+"""The same for `heartbeat_s`. The most is below every election timeout, so any two peers can work together."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +28,7 @@ class RaftConfig:
     must use the same value. Equal to heartbeat_s: no group is ever idle."""
     election_min_s: float = 0.3
     """The shortest election timeout, at least two heartbeats. For this long a peer that hears a leader votes for
-    nobody else, and a leader's lease lasts nearly as long."""
+    nobody else, and a leader's lease lasts nearly as long. So no peer may have a shorter one than a leader with a lease."""
     election_max_s: float = 0.6
     """The longest election timeout. A leader that cannot reach a majority for this long steps down. A restarted peer
     does not vote for this long."""
@@ -78,3 +87,14 @@ class RaftConfig:
         for holds, text in relations:
             if not holds:
                 raise ValueError(f"{text}: {self}")
+
+
+def slowed(config: RaftConfig, elections: float, heartbeats: float) -> RaftConfig:
+    """With election timeouts and a time between heartbeats that are so many times as long. The times of an idle group stay,
+    because all its peers must agree on them."""
+    return replace(
+        config,
+        heartbeat_s=config.heartbeat_s * heartbeats,
+        election_min_s=config.election_min_s * elections,
+        election_max_s=config.election_max_s * elections,
+    )

@@ -28,6 +28,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
+from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.integrity import Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
@@ -83,6 +84,11 @@ def create_peer(
     LmdbEngine.create(log, LOG_TABLES, settings.stamp("log"), fill, map_size_bytes=settings.map_bytes)
 
 
+def raft_config(settings: PeerSettings) -> RaftConfig:
+    """What the peer's Raft core runs with."""
+    return slowed(settings.config, settings.election_timeout_ms / ELECTION_MS, settings.heartbeat_ms / HEARTBEAT_MS)
+
+
 def boot_clock() -> float:
     """A monotonic clock in seconds, which also counts while the machine is suspended. A simulated network may replace
     `time.clock_gettime` at any time, so it is looked up here."""
@@ -108,6 +114,9 @@ def health(node: Node, shortage: str = "") -> str:
         return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
     if not shortage and node.core.short_of_space():
         return "other peers of its group are short of space: only deletes are accepted"
+    # Until then it cannot take over either, so a rolling restart must wait. The default time is too short to tell.
+    if not shortage and state.config.election_min_s > ELECTION_MS / 1000 and node.clock() < state.quiet_until:
+        return "restarted: it may vote when its longest election time-out has passed"
     return shortage or "ok"
 
 
@@ -148,7 +157,7 @@ class RaftReplica(Replica):
         rng = Random(SystemRandom().getrandbits(128))  # a follower draws a timeout for each message
         self._transport = self._new_transport(rng)
         self.node = Node(
-            RaftCore(settings.peer, settings.config, disk.initial, rng, boot_clock()),
+            RaftCore(settings.peer, raft_config(settings), disk.initial, rng, boot_clock()),
             self.rsm,
             self._log,
             self._transport,
@@ -284,7 +293,7 @@ class RaftReplica(Replica):
     def status(self) -> ReplicaStatus:
         """See `Replica`."""
         node, scrub, status = self.node, self._scrub, self.node.status()
-        return {
+        told: ReplicaStatus = {
             "role": status.role.name.lower(),
             "mode": status.mode.name.lower(),
             "term": status.term,
@@ -319,6 +328,9 @@ class RaftReplica(Replica):
             ],
             "followers": [list(follower) for follower in self._followers.followers()],
         }
+        if self.settings.election_timeout_ms != ELECTION_MS:
+            told["election_timeout_ms"] = self.settings.election_timeout_ms
+        return told
 
     # --- its work ----------------------------------------------------------------------------------------------------
 

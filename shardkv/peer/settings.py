@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.places import peer_name
-from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
 from shardkv.raftlog.types import LEVEL, Member, Membership
@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 class Tuning:
     """Settings for a whole cluster. `Layout`, `Manifest` and `PeerSettings` inherit them, and each has a row in
     `shardkv.tools.cluster.setting_table`. Older ones are fields of these classes, because programs give them by position."""
+
+    election_timeout_ms: int = ELECTION_MS
+    """The shortest election timeout. The longest is twice that."""
+    heartbeat_ms: int = HEARTBEAT_MS
+    """The time between two heartbeats of a leader."""
 
 
 @dataclass(frozen=True)
@@ -75,6 +80,7 @@ class PeerSettings(Tuning):
 
     # These are in no file. They come from the program that runs the peer.
     config: RaftConfig = field(default_factory=RaftConfig)
+    """Without what the file says: see `shardkv.peer.raft_replica.raft_config`."""
     node_limits: NodeLimits | None = None
     """None: the defaults."""
     failpoints: bool = False

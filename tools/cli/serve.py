@@ -14,7 +14,15 @@ import click
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
 from shardkv.tools.cli.legacy import OPTIONS, RenamedOption
-from shardkv.tools.cluster.setting_table import BOOLEAN, CLUSTER_WIDE, MAX_GROUP_PEERS, REQUIRED, Setting, option_name
+from shardkv.tools.cluster.setting_table import (
+    BOOLEAN,
+    CLUSTER_WIDE,
+    MAX_GROUP_PEERS,
+    REQUIRED,
+    Setting,
+    option_name,
+    wrong_option,
+)
 from shardkv.tools.failure import USAGE, fail
 
 if TYPE_CHECKING:
@@ -95,6 +103,8 @@ def init(
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
+    if wrong := wrong_option(settings):
+        fail(wrong, USAGE)
     encrypt = True if tls else False if insecure else None
     specs = {0: GroupSpec.fresh(checked_addresses("--ctrl", ",".join(controllers)))}
     for gid, text in enumerate(groups, 1):

@@ -26,6 +26,7 @@ import trio
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
 from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
+from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -144,7 +145,11 @@ USABLE_S = 60.0
 """How long the start of a cluster may take until it can be used."""
 
 END_S = 5.0
-"""How long a peer may take to end after each request or signal."""
+"""How long a peer may take to end after a signal."""
+
+HAND_OVER_S = END_S + 4 * ELECTION_MOST_MS / 1000
+"""The same after it has accepted a request to end. A leader waits for its successor for two of its longest election
+time-outs, and only the peer's own file says how long those are."""
 
 DELETED_S = 3.0
 """How long a group that has left may take to delete its shards. Then its peers are ended."""
@@ -521,7 +526,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
             process.signal(signal.SIGCONT)
-            if await shut_down(rpc, addresses[name]) and await process.wait_ended(END_S):
+            if await shut_down(rpc, addresses[name]) and await process.wait_ended(HAND_OVER_S):
                 self.tell(f"{name} ended")
                 return
             for number in (signal.SIGTERM, signal.SIGKILL):
@@ -600,7 +605,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             if not await self._ask_to_end(address):
                 raise ClusterError(f"{name} does not answer at {address}")
             async with network(self.manifest.cluster, self.manifest.token) as rpc:
-                with trio.move_on_after(END_S):  # so that it can be started again at once
+                with trio.move_on_after(HAND_OVER_S):  # so that it can be started again at once
                     while await peer_status(rpc, address) is not None:
                         await trio.sleep(ASK_AGAIN_S)
             return

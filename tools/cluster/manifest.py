@@ -28,6 +28,7 @@ from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.peer_file import FORMAT, follow_manifest, read_file
 from shardkv.tools.cluster.setting_table import (
     CLUSTER_ID_BYTES,
+    KEYS,
     MAX_GID,
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
@@ -248,8 +249,10 @@ def write_manifest(folder: Path, manifest: Manifest) -> None:
     if is_new:
         refuse_other_data(folder)
     file = TomlEdit(folder / MANIFEST_FILE, values)
+    defaults = {row.key: row.default for row in KEYS[File.MANIFEST]}
     for key in {**file.values, **values}:
-        file.set(key, values.get(key))
+        if key in values or file.values[key] != defaults.get(key):  # a default that the operator has written stays
+            file.set(key, values.get(key))
     if is_new:
         ignore_in_git(folder)
     write_tokens(folder, manifest.secret, manifest.token if manifest.token_is_own else None)

@@ -18,6 +18,7 @@ from shardkv.tools.cluster.setting_table import (
     MAX_GROUP_PEERS,
     MAX_INCARNATION,
     File,
+    check_relations,
     read_fields,
     written_values,
 )
@@ -167,6 +168,7 @@ def follow_manifest(path: Path, settings: PeerSettings, overrule: Container[str]
         if differs and there is not None and key not in overrule and key not in ("format", "routes"):
             was = "" if key in ("secret", "admin", "peers") else f" (it was {shown(there)})"
             replaced.append(f"{path}: `{key}` is set from the cluster's files{was}: to change it, edit those")
+    check_relations(TomlTable(path, file.values))  # the operator's own values may not fit the cluster's
     file.save(secret=True)
     return replaced
 

@@ -15,6 +15,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS
 from shardkv.raftlog.net.access import TOKEN_BYTES
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -158,6 +159,22 @@ TUNING = (
         follows=True,
         up="Each peer of a new cluster keeps N exports of its disk, one per compaction of its log, for `inspect replay`.",
     ),
+    Setting(
+        "election_timeout_ms",
+        integer(ELECTION_MS, ELECTION_MOST_MS),
+        ELECTION_MS,
+        follows=True,
+        up="The shortest election time-out of a new cluster.",
+        init="The shortest election time-out. Raise it for links between regions.",
+    ),
+    Setting(
+        "heartbeat_ms",
+        integer(HEARTBEAT_MS, HEARTBEAT_MOST_MS),
+        HEARTBEAT_MS,
+        follows=True,
+        up="The time between heartbeats in a new cluster; at most a third of the election time-out.",
+        init="The time between heartbeats; at most a third of the election time-out.",
+    ),
 )
 """What is chosen for a whole cluster, and may differ for a single peer."""
 
@@ -210,7 +227,26 @@ KEYS = {
 
 def read_fields(file: File, table: TomlTable) -> dict[str, Any]:
     """The values in a file, by the names of their fields. Raises `SettingsError`."""
-    return {row.name: row.read(table) for row in KEYS[file]}
+    values = {row.name: row.read(table) for row in KEYS[file]}
+    check_relations(table)
+    return values
+
+
+def check_relations(table: TomlTable) -> None:
+    """Raise `SettingsError` if the values of a file for `TUNING` do not fit together."""
+    if found := _conflict({row.key: row.read(table) for row in TUNING}, str):
+        raise table.wrong(*found)
+
+
+def _conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[str, str] | None:
+    """A setting that does not fit the others, and why."""
+    election, heartbeat, name = values["election_timeout_ms"], values["heartbeat_ms"], named("election_timeout_ms")
+    if values["lease_reads"] and election != ELECTION_MS:
+        why = "a follower with a shorter time-out could elect another leader during the lease"
+        return named("lease_reads"), f"cannot be used with {name} {election}: {why}"
+    if 3 * heartbeat > election:
+        return named("heartbeat_ms"), f"{heartbeat} needs {name} of at least {3 * heartbeat}, not {election}"
+    return None
 
 
 def written_values(file: File, source: object, folder: Path) -> dict[str, Any]:
@@ -235,8 +271,9 @@ def option_name(key: str) -> str:
 
 def wrong_option(values: Mapping[str, Any]) -> str:
     """One line about what is wrong with the values for `TUNING`, which were given as options. "" if nothing is."""
+    values = {row.key: values.get(row.key, row.default) for row in TUNING}
     for row in TUNING:
-        allowed, value = row.kind.allowed, values.get(row.key, row.default)
+        allowed, value = row.kind.allowed, values[row.key]
         if isinstance(allowed, range) and (type(value) is not int or value not in allowed):
             return f"{option_name(row.key)} {value}: it must be {allowed[0]}..{allowed[-1]}"
-    return ""
+    return ": ".join(_conflict(values, option_name) or ())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -17,7 +17,7 @@ from shardkv.peer.server import Gate, GroupServer
 from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
 from shardkv.protocol import NEEDS, Code, Method
-from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.limits import NodeLimits
@@ -183,6 +183,8 @@ class SimGroup:
         self._lease_reads = lease_reads
         self._other_lease: set[int] = set()
         """Peers that start with the opposite of `lease_reads`."""
+        self._mixes_timeouts = False
+        """Whether a peer may have longer time-outs than `config` at each start, as if its file was edited."""
         self._sessions_max = sessions_max
         self._compare = compare
         """Whether the peers compare the hashes of their states with each other."""
@@ -249,6 +251,24 @@ class SimGroup:
             new.start(peer)
         return new
 
+    @property
+    def _slowest(self) -> RaftConfig:
+        """The longest time-outs that a peer may have. They are to `config` what those of a file are to the defaults."""
+        config = self._config
+        if not self._mixes_timeouts:
+            return config
+        elections = min(ELECTION_MOST_MS / ELECTION_MS, 2 * ELECTION_MOST_MS / 1000 / config.election_max_s)
+        longest_s = min(config.idle_heartbeat_s, config.election_min_s * HEARTBEAT_MOST_MS / ELECTION_MS)
+        heartbeat_s = min(longest_s, config.heartbeat_s * min(elections, HEARTBEAT_MOST_MS / HEARTBEAT_MS))
+        return replace(slowed(config, elections, 1), heartbeat_s=heartbeat_s)
+
+    def _config_at_start(self, name: str, boot: int) -> RaftConfig:
+        if not self._mixes_timeouts:
+            return self._config
+        usual, slowest = self._config, self._slowest
+        between = slowed(usual, (slowest.election_min_s / usual.election_min_s) ** 0.5, 1)
+        return self._world.rng("time-outs", name, boot).choice((usual, usual, between, slowest))
+
     def _start(self, peer: int, *, new: bool = False) -> None:
         world, name = self._world, self.names[peer]
         host = world._host(name)
@@ -272,7 +292,8 @@ class SimGroup:
         rsm = Rsm(machine, state, sessions_max=self._sessions_max)
         rng = world.rng("election", name, initial.boot)
         make = world._watch.core_of(self._gid, log_disk, clock) if world._watch and self._watched else RaftCore
-        core = make(peer, self._config, initial, rng, clock())
+        config = self._config_at_start(name, initial.boot)
+        core = make(peer, config, initial, rng, clock())
         transport = world.net.transport(host, self._gid, self.names)
         node = SimNode(
             world,
@@ -286,7 +307,7 @@ class SimGroup:
             wall_ms=partial(world._wall_ms, name),
             fatal=fatal,
             limits=self._limits,
-            lease_reads=self._lease_reads != (peer in self._other_lease),
+            lease_reads=self._lease_reads != (peer in self._other_lease) and config == self._config,
             compare=self._compare,
         )
         transport.listen(peer, node.at_once(node.deliver) if world._turns_at_once else node.deliver)

@@ -41,12 +41,13 @@ def has_lost_leader(seed: int) -> bool:
 class LostLeader:
     """Plays the phase, in a world whose network is reliable. Nobody writes, so slow disks cause no election."""
 
-    def __init__(self, world: SimWorld, config: RaftConfig, rng: Random) -> None:
+    def __init__(self, world: SimWorld, config: RaftConfig, rng: Random, mixes_timeouts: bool = False) -> None:
         self._world = world
-        self._config = config
         self._rng = rng
         self._group = group = SimGroup(world, GID, rng.choice((3, 3, 4, 5)), KvMachine, config=config, level=LEVEL)
         group._other_lease = {peer for peer in group.names if rng.random() < 0.4}
+        group._mixes_timeouts = mixes_timeouts
+        self._config = group._slowest
         self._leader = 0
         self._can_reject = not isinstance(world.net, TcpNetwork)
         self._noticed_s = world.net.conditions.broken_s[1] + 10 * world.net.conditions.delay_s[1]

@@ -213,6 +213,8 @@ class Run:
         )
         for gid in range(1, shape.groups + 1):
             cluster.group(gid)
+        for group in cluster._raft_groups():
+            group._mixes_timeouts = shape.mixed_timeouts
         if shape.wrong_addresses:
             cluster._listed = wrong_addresses(cluster, sub_rng(shape.seed, "wrong addresses"))
         for name in [name for group in (*cluster._groups.values(), cluster.store) for name in group.names.values()]:
@@ -399,7 +401,7 @@ class Run:
     async def _lost_leader(self) -> None:
         """See `shardkv.tools.swarm.lost_leader`."""
         if has_lost_leader(self.shape.seed):
-            phase = LostLeader(self.world, self.shape.raft, self.world.rng("lost leader"))
+            phase = LostLeader(self.world, self.shape.raft, self.world.rng("lost leader"), self.shape.mixed_timeouts)
             for what, step in phase.steps():
                 await self._in_time(what, step)
             self.nemesis.happened(PHASE)

@@ -69,6 +69,8 @@ class Shape:
     crowd: int
     """How many clients come once, within two seconds. Usually a shard cannot remember them all."""
     lease_reads: bool
+    mixed_timeouts: bool
+    """Whether peers start with longer time-outs than `raft` now and then. Those read by no lease."""
     changers: int
     """How many ask for changes of the configuration at the same time."""
     change_every_s: float
@@ -138,6 +140,7 @@ def features(shape: Shape) -> list[str]:
         "turns with the delivery": shape.turns_at_once,
         "clocks that drift": shape.drift > 0,
         "lease reads": shape.lease_reads,
+        "time-outs that differ": shape.mixed_timeouts,
         "no sessions": not shape.sessions,
         "no sessions, sent again": shape.resend,
         "sessions that are evicted": shape.sessions and shape.sessions_max < shape.clients,
@@ -185,6 +188,7 @@ def draw(seed: int) -> Shape:
     value_bytes = of("value bytes").choice((0, 0, 0, 0, 3_000, 50_000))
     raft, disk, rows = _raft_disk_and_rows(of)
     service = store == "kvraft" and of("service").random() < 0.4
+    least_page = rows * max(20, value_bytes) // 20  # otherwise a move takes minutes
     return Shape(
         seed=seed,
         store=store,
@@ -194,9 +198,7 @@ def draw(seed: int) -> Shape:
         groups=of("groups").choice((1, 2, 2, 2, 3)),
         replicas=of("replicas").choice((1, 2, 3, 3, 3, 3, 4, 5)),
         shards=of("shards").choice((1, 2, 4, 12)),
-        page_bytes=max(
-            of("pages").choice((1, 60, 1 << 20)), rows * max(20, value_bytes) // 20
-        ),  # otherwise a move takes minutes
+        page_bytes=max(of("pages").choice((1, 60, 1 << 20)), least_page),
         clients=of("clients").randint(2, 5),
         keys=of("keys").choice((1, 2, 4, 8)),
         sessions=sessions,
@@ -204,6 +206,7 @@ def draw(seed: int) -> Shape:
         resend=not sessions and not deletes and of("resend").random() < 0.5,
         deletes=deletes,
         lease_reads=of("leases").random() < 0.4,
+        mixed_timeouts=of("time-outs 234").random() < 0.1,  # this stream spares the seeds that tests name
         changers=4 if hurry else of("changers").choice((0, 1, 1, 1, 2, 2, 3)),
         change_every_s=0.15 if hurry else of("pace of changes").choice((0.5, 1.5, 1.5)),
         think_s=of("think time").choice((0.02, 0.1, 0.2)),

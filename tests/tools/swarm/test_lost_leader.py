@@ -11,15 +11,15 @@ from shardkv.tools.swarm.lost_leader import FailoverBroken, LostLeader
 from shardkv.tools.swarm.shape import draw
 
 
-def play(seed: int, *, tcp: bool = False) -> dict[str, int]:
+def play(seed: int, *, tcp: bool = False, mixed: bool = False) -> dict[str, int]:
     async def body(world: SimWorld) -> dict[str, int]:
         world._watch, world._turns_at_once = Watch(), shape.turns_at_once
-        for _, step in LostLeader(world, shape.raft, world.rng("lost leader")).steps():
+        for _, step in LostLeader(world, shape.raft, world.rng("lost leader"), mixed).steps():
             await step()
         return world._watch.marks
 
     shape = draw(seed)
-    return simulate(body, seed=seed, disk=shape.disk, tcp=tcp, limit_s=100)
+    return simulate(body, seed=seed, disk=shape.disk, tcp=tcp, limit_s=300 if mixed else 100)
 
 
 @pytest.mark.parametrize(
@@ -33,6 +33,10 @@ def play(seed: int, *, tcp: bool = False) -> dict[str, int]:
 )
 def test_only_a_lost_leader_is_replaced(seeds: int, tcp: bool) -> None:
     assert sum(play(seed, tcp=tcp).get("pre-vote without the wait", 0) for seed in range(seeds))
+
+
+def test_so_it_is_if_the_time_outs_of_the_peers_differ() -> None:
+    assert sum(play(seed, mixed=True).get("pre-vote without the wait", 0) for seed in range(4))
 
 
 def test_a_leader_that_nobody_can_dial_may_hold_its_followers_with_heartbeats_for_a_while() -> None:
