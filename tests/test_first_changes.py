@@ -56,6 +56,14 @@ for line, word in (("log", "touch"), ("history k", "touch"), ("votes", "vote for
     done = CliRunner().invoke(cli, ["inspect", verb, "data/server-1-0", *more], catch_exceptions=False)
     assert done.exit_code == 0 and word in done.output, done.output
 assert "pause a group" in faults.FAULTS
+
+from shardkv.peer.raft_replica import raft_config
+from shardkv.tools.cluster.settings import read_settings
+assert "lag_s" not in Path("data/server-1-0.toml").read_text()
+done = CliRunner().invoke(cli, "init --out two --ctrl 127.0.0.1:1 --group 127.0.0.1:2 --lag-s 90", catch_exceptions=False)
+assert done.exit_code == 0 and "lag_s = 90" in Path("two/cluster.toml").read_text(), done.output
+assert raft_config(read_settings(Path("two/server-1-0.toml"))).lag_s == 90
+assert ProcessCluster(Path("three"), lag_s=7).layout.local_manifest().lag_s == 7
 """
 
 
