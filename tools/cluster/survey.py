@@ -28,12 +28,12 @@ from shardkv.tools.failure import warn
 if TYPE_CHECKING:
     from shardkv.tools.cluster.local import LocalCluster
 
-ANSWER_S = 1.0
-"""How long a peer may take to answer."""
+ANSWER_S = 2.0
+"""How long a peer may take to answer. It may be in another region, and a first call takes several round trips."""
 ROUTING_S = 2.0
 """How long the controllers may take to tell the configuration."""
 AGAIN_S = 0.1
-"""The first pause between two rounds. Each further one is twice as long, up to `ANSWER_S`."""
+"""The first pause between two rounds. Each further one is twice as long, up to half of `ANSWER_S`."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ async def _settled(rpc: RpcClient, start: _Start, only: int | None = None) -> He
         if last or not watched.may_settle():
             return health
         await trio.sleep_until(min(until + longer_s, trio.current_time() + pause_s))
-        pause_s = min(2 * pause_s, ANSWER_S)
+        pause_s = min(2 * pause_s, ANSWER_S / 2)
 
 
 class _Round:
