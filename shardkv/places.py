@@ -20,7 +20,7 @@ from pathlib import Path
 
 from shardkv.raftlog.net.access import without_tokens
 from shardkv.raftlog.net.address import address_list
-from shardkv.user_files import read_toml
+from shardkv.user_files import read_toml, without_secrets
 
 DEFAULT_FOLDER = "shardkv-data"
 """The cluster's directory, if nobody names one."""
@@ -85,4 +85,4 @@ def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
         given, why = without_tokens(str(folder)), without_tokens(str(error))
         raise ValueError(f"{given!r:.80} is neither host:port nor the directory of a cluster: {why}") from None
     except ValueError as error:
-        raise ValueError(f"{folder / MANIFEST_FILE}: {error}") from error
+        raise ValueError(f"{folder / MANIFEST_FILE}: {without_secrets(str(error))}") from None

@@ -1,4 +1,4 @@
-"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.settings` reads and writes its file.
+"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.peer_file` reads and writes its file.
 
 Every command that finds a cluster imports this module, so it must stay cheap.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shardkv.places import peer_name
-from shardkv.raftlog.config import RaftConfig
+from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
 from shardkv.raftlog.types import LEVEL, Member, Membership
@@ -23,8 +23,19 @@ if TYPE_CHECKING:
     from shardkv.store.stamp import Stamp
 
 
+@dataclass(frozen=True, kw_only=True)
+class Tuning:
+    """Settings for a whole cluster. `Layout`, `Manifest` and `PeerSettings` inherit them, and each has a row in
+    `shardkv.tools.cluster.setting_table`. Older ones are fields of these classes, because programs give them by position."""
+
+    election_timeout_ms: int = ELECTION_MS
+    """The shortest election timeout. The longest is twice that."""
+    heartbeat_ms: int = HEARTBEAT_MS
+    """The time between two heartbeats of a leader."""
+
+
 @dataclass(frozen=True)
-class PeerSettings:
+class PeerSettings(Tuning):
     """The settings of one peer."""
 
     cluster: bytes
@@ -69,6 +80,7 @@ class PeerSettings:
 
     # These are in no file. They come from the program that runs the peer.
     config: RaftConfig = field(default_factory=RaftConfig)
+    """Without what the file says: see `shardkv.peer.raft_replica.raft_config`."""
     node_limits: NodeLimits | None = None
     """None: the defaults."""
     failpoints: bool = False
