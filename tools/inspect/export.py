@@ -409,7 +409,7 @@ NO_FLOOR = (
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
 )
 OF_FOLDER = (
-    "is from a folder of `shardkv.open`, which only --same-cluster makes a folder again. It will give out again the versions "
+    "is from a folder of `shardkv.open`. With --same-cluster it becomes a folder again, which gives out again the versions "
     "and lock tokens that came after the export; after `shardkv backup --folder` and `shardkv restore` it does not"
 )
 
@@ -422,6 +422,8 @@ def restore_peer(file: Path, directory: Path) -> Row:
         stamp = ExportReader(stream, str(file)).stamps[0]
     if _is_old_export(file):
         return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": f"{file} {NO_FLOOR}"}
+    if not any(stamp.cluster):
+        raise CannotOpen(f"{file} {OF_FOLDER}")
     folder, name = directory.parent, peer_name(stamp.gid, stamp.peer)
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")
@@ -451,8 +453,7 @@ def restore_peer(file: Path, directory: Path) -> Row:
         write_manifest(folder, _fitted(file, new, stamp, made) if has_floor else new)
 
     found = import_peer(file, directory, manifest.cluster, admit)
-    warning = OF_FOLDER if not any(stamp.cluster) else "" if has_floor else NO_FLOOR
-    return {**found, "cluster": manifest.cluster.hex(), "warning": warning and f"{file} {warning}"}
+    return {**found, "cluster": manifest.cluster.hex(), "warning": "" if has_floor else f"{file} {NO_FLOOR}"}
 
 
 def _must_be_stopped(folder: Path, manifest: Manifest) -> None:

@@ -78,7 +78,7 @@ def access(directory: Path, same_cluster: bool) -> Row:
     from shardkv.tools.cluster.settings import need_manifest
 
     with open_peer(directory) as peer:
-        if not peer.is_controller or not peer.stamp.incarnation:  # the export of a folder makes no cluster that runs
+        if not peer.is_controller or not peer.stamp.incarnation:  # a folder has no tokens
             return {"lines": []}
         kept = _last_grants(peer)
     if same_cluster:
