@@ -12,10 +12,11 @@ from typing import Any
 
 import trio
 
-from shardkv.errors import Maybe, Unavailable
+from shardkv.client.group_caller import after_a_lost_reply
+from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
-from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TooLong, Untrusted
 from shardkv.raftlog.types import ZERO
 
 ANSWER_S = 1.0
@@ -49,6 +50,8 @@ class CommandClient:
         self._id = rng.getrandbits(63) | 1
         self._number = 0
         self._next_peer = 0
+        self._refusing: set[int] = set()
+        """The peers that would refuse the last command again."""
         self._one_at_a_time = trio.Lock()
 
     async def call(self, command: bytes) -> bytes:
@@ -57,11 +60,18 @@ class CommandClient:
         The command takes effect exactly once. If the state machine has no sessions (`StateMachine.scope` returns None), it
         takes effect at least once. `call` waits for ever. To limit it, use `trio.move_on_after` or `trio.fail_after`; the
         command may then have taken effect, or may still do so.
+
+        Raises `shardkv.Refused` if the command is too long or not allowed, or if all peers refuse the handshake; or
+        `shardkv.Maybe`, if an earlier try may have taken effect.
         """
         async with self._one_at_a_time:
             self._number += 1
             operation = Operation(self._id, self._number, self._number, 0, command)
+            self._refusing, uncertain = set(), False
             while not isinstance(outcome := await self._outcome(operation), Applied):
+                uncertain = uncertain or isinstance(outcome, Unknown)
+                if isinstance(outcome, NotTaken) and len(self._refusing) == len(self._addresses):
+                    raise after_a_lost_reply(Refused(outcome.why)) if uncertain else Refused(outcome.why)
                 self.retries += 1
                 self._on_retry()
                 await trio.sleep(self._rng.uniform(*PAUSE_S))
@@ -88,11 +98,14 @@ class CommandClient:
         """Ask one peer, and choose the one to ask next."""
         peer = self._next_peer % len(self._addresses)
         self._next_peer = peer + 1  # unless this one answers
+        self._refusing.discard(peer)
         try:
             reply = await self._rpc.call(
                 self._addresses[peer], self._method, list(operation), gid=self._gid, timeout_s=ANSWER_S
             )
         except CallFailed as error:
+            if isinstance(error, Denied | Untrusted | TooLong):
+                self._refusing.add(peer)
             return (Unknown if error.sent else NotTaken)(str(error))
         outcome = self._decoded(reply)
         if isinstance(outcome, NotLeader):
@@ -112,6 +125,7 @@ class CommandClient:
             case [Code.LATER]:
                 return NotTaken("busy")
             case [Code.BAD_REQUEST | Code.TOO_LARGE | Code.DENIED, str(why)]:
+                self._refusing = set(range(len(self._addresses)))  # the others would say the same, or name this one
                 return NotTaken(why)
             case [Code.MAYBE, str(why)]:
                 return Unknown(why)

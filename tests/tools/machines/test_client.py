@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 
 import pytest
 import trio
 
-from shardkv import Maybe, Unavailable
+from shardkv import Maybe, Refused, Unavailable
 from shardkv.client.api import find_token
 from shardkv.protocol import COMMAND_BYTES_MAX, Code
 from shardkv.raftlog.machine import StateMachine
+from shardkv.raftlog.net.base import CallFailed, Denied
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessGroup, Simulation, start_group
 from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
@@ -93,6 +95,29 @@ async def test_only_a_reply_that_says_so_means_no_effect(reply, error) -> None:
 
     with pytest.raises(error):
         await CommandClient(Answers(), ["a"], Random(1)).once(b"")
+
+
+@pytest.mark.parametrize(
+    ("replies", "error"),
+    [
+        ([Denied("no"), Denied("no")], Refused),
+        ([[Code.NOT_LEADER, 1, None], [Code.TOO_LARGE, "no"]], Refused),
+        ([CallFailed("lost", sent=True), Denied("no"), Denied("no")], Maybe),
+        ([Denied("no"), CallFailed("down", sent=False), Denied("no"), b"done"], None),
+    ],
+)
+async def test_a_call_ends_if_no_peer_will_take_it(replies, error, autojump_clock) -> None:
+    left = list(replies)
+
+    class Answers:
+        async def call(self, *args, **options):
+            if isinstance(reply := left.pop(0), Exception):
+                raise reply
+            return reply
+
+    with pytest.raises(error, match=r"no$") if error else nullcontext():
+        await CommandClient(Answers(), ["a", "b"], Random(1)).call(b"")
+    assert not left
 
 
 async def test_the_client_of_a_chaos_run_counts_what_once_returns_or_raises() -> None:
