@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import signal
 import sys
 import time
@@ -291,6 +292,19 @@ def _served(run: Runner) -> None:
         other = Path("made/server-1-0.toml")
         other.write_text(f'listen = "127.0.0.1:{own}"\n{other.read_text(encoding="utf-8")}', encoding="utf-8")
         run(f"serve {other} --new", "cannot listen")
+        _with_another_secret(run, other)
+    finally:
+        run.note(peer, "SIGTERM", signal.SIGTERM)
+
+
+def _with_another_secret(run: Runner, file: Path) -> None:
+    text = file.read_text(encoding="utf-8").partition("\n")[2]  # without `listen`
+    file.write_text(re.sub(r'(?m)^secret = ".*"', f'secret = "tls:{"1" * 64}"', text), encoding="utf-8")
+    shutil.rmtree(file.with_suffix(""), ignore_errors=True)
+    peer = run.start(f"serve {file} --new --json")
+    try:
+        peer.wait_for("has not heard the controllers")  # from then on, the exit code is certain
+        run("status --dir made --json", "a peer is refused")
     finally:
         run.note(peer, "SIGTERM", signal.SIGTERM)
 

@@ -148,7 +148,7 @@ def _warnings(row: PeerRow) -> Iterator[str]:
     if denied := row["denied"]:
         yield denied
     if "refusal" in row:
-        yield f"its calls to the controllers are refused, see `secret` and `ca` in its settings: {row['refusal']}"
+        yield f"it and a controller refuse each other, compare their `secret`, `cert` and `ca`: {row['refusal']}"
     if "role" in row and (certificate := row["port"]["certificate"]):
         left_s = certificate["expires_s"] - time.time()
         if left_s < WARN_DAYS * 86400:

@@ -116,10 +116,11 @@ def _as_follower(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iterator[t
     """What is wrong between a peer and its leader. Each of the two may be the only one that knows."""
     seen = {one.peer: one.problem for one in (Follower(*told[:3]) for told in leader.get("followers", ()))}
     problem = seen.get(row["peer"])
+    word = "refused" if "refusal" in row or "refusal" in leader else "cut off"
     if (row["term"], row["leader"]) != (leader["term"], leader["peer"]):
-        yield Problem.CUT_OFF, f"cut off: it does not hear its leader {leader['name']}"
+        yield Problem.CUT_OFF, f"{word}: it does not hear its leader {leader['name']}"
     elif problem == Problem.CUT_OFF:
-        yield Problem.CUT_OFF, f"cut off: its leader {leader['name']} does not hear it"
+        yield Problem.CUT_OFF, f"{word}: its leader {leader['name']} does not hear it"
     elif problem == Problem.RECOVERING:
         yield Problem.RECOVERING, f"its leader {leader['name']} does not count it yet"
     elif problem == Problem.BEHIND or row["applied"][1] < goal:

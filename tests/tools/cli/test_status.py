@@ -145,6 +145,7 @@ def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
     [
         ({"leader": None, "role": "pre_candidate"}, "cut_off", 0, "does not hear its leader server-1-0"),
         ({"term": 11}, "cut_off", 0, "cut off"),
+        ({"term": 11, "refusal": "no such token"}, "cut_off", 0, "refused: it does not hear its leader"),
         ({"applied": [12, 8]}, "behind", 0, "has not applied: 42"),
         ({"state_hash": "bb"}, "diverged", 0, "differs from the majority's at 12:50"),
         ({"diverged": {"2": [12, 3]}, "health": "it differs"}, "diverged", 0, "it differs"),
