@@ -160,8 +160,10 @@ class GroupCaller:
         self.wrong_servers: dict[str, str] = {}
         """Addresses where a peer of another group or cluster replied last, and what it said."""
         self.denied: dict[str, str] = {}
-        """Peers that did not accept this client's token, and what they said. If all refuse it, calls raise `Refused`. A
-        single peer may not know a new token yet."""
+        """Peers that did not accept this client's token since the group's last reply, and what they said. If all refuse
+        it, calls raise `Refused`. A single peer may not know a new token yet."""
+        self._forget_at = float("inf")
+        """When all peers must be asked anew, after all have refused. They may have been restarted with other settings."""
         self._turned_away: dict[str, TurnedAway] = {}
         """Peers whose last handshake was refused by either side, since the group's last reply."""
         self.given_up = 0
@@ -208,6 +210,8 @@ class GroupCaller:
         Raises `Refused` if no peer accepts the token. This attempt has no effect then, but an earlier one may have.
         """
         server, began = (self.likely_leader, trio.current_time()) if begun is None else (begun.server, begun.began)
+        if began >= self._forget_at:
+            self.denied, self._forget_at = {}, float("inf")
         free = late_s is not None
         late_s = self._trips[method].late_s if late_s is None else late_s
         timeout_s = max(timeout_s, 2 * late_s)
@@ -233,6 +237,7 @@ class GroupCaller:
         if attempt.reply is None:
             self.why = attempt.why
             if attempt.denied and not attempt.uncertain and len(self.denied) >= len(self.addresses):
+                self._forget_at = min(self._forget_at, trio.current_time() + ATTEMPT_S)
                 raise Refused(attempt.why)
         return attempt
 
@@ -245,8 +250,8 @@ class GroupCaller:
         """A peer has answered a request after this time."""
         if self.wrong_servers or self.denied or self._turned_away:
             self._turned_away.clear()
+            self.denied.clear()
             self.wrong_servers.pop(server, None)
-            self.denied.pop(server, None)
         self.given_up = 0
         self._trips[method].add(seconds)
         if self._repeats < REPEATS_MAX:
