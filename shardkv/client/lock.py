@@ -32,7 +32,7 @@ import trio
 from shardkv import txn
 from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.client.background import Runner
-from shardkv.client.router import Router
+from shardkv.client.router import REFUSED, Router
 from shardkv.client.watch import SILENT_S, Watch
 from shardkv.errors import KvError, LockHeld, LockLost, Maybe, Unavailable
 from shardkv.protocol import Check, Step
@@ -351,6 +351,8 @@ class _Hold:
                     token = token if await self._prolong(token) else None
             except (Maybe, Unavailable) as error:
                 self._why, token = str(error), None
+                if self.give_up_at == inf and self._why.startswith(REFUSED):
+                    self._client._router.tell(self._why.partition(": ")[2])
             if token and asked.age_s() < self._sure_s:
                 self.token, self._asked = token, asked
                 return

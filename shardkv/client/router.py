@@ -118,6 +118,12 @@ DETOUR_S = 2.0
 """A hint may be wrong, and the controllers may be down. So if the group in a hint has not served the shard for this
 long, a call tries the group in the configuration once."""
 
+TELL_S = (3.0, 60.0)
+"""A call without a deadline has no error that could tell a refusal. So that is logged: after the first of these
+times, and again after the second."""
+
+REFUSED = "refused for"
+"""How the error of a call begins that was refused until its deadline."""
 UNSERVED = "no group serves its shard"
 
 
@@ -152,6 +158,15 @@ class Router:
         """Whether the network is closed. Calls of other tasks may still run, and would try for ever."""
         self._groups: dict[int, GroupCaller] = {}
         self._hints: dict[int, Hint] = {}
+        self._told_at = -inf
+
+    def tell(self, refusal: str) -> None:
+        """Log a refusal, if there is one and the calling task has no deadline. See `TELL_S`."""
+        if refusal and trio.current_effective_deadline() == inf and trio.current_time() >= self._told_at + TELL_S[1]:
+            import logging  # slow to load, and hardly ever needed
+
+            self._told_at = trio.current_time()
+            logging.getLogger("shardkv").warning("shardkv: refused, and trying again: %s", refusal)
 
     async def config(self) -> ShardConfig:
         """The configuration. The controllers are asked only if none is known yet."""
@@ -227,7 +242,9 @@ class Router:
         try:
             while self.answers == answers:
                 self.ask()
-                await self._asked.wait()
+                with trio.move_on_after(TELL_S[0] if trio.current_effective_deadline() == inf else inf):
+                    await self._asked.wait()
+                self.tell(self.refusal())
         finally:
             self._waiting -= 1
             self._limit_query()
@@ -350,6 +367,7 @@ class GroupFinder:
         current and the next configuration: the target of a running change serves a shard as soon as it is installed."""
         self._turned_at = self._detour_at = inf
         """When that was last, and when the next detour is due (`DETOUR_S`)."""
+        self._tell_at = inf
         self._detour = False
         self._answers: int | None = None
         """`Router.answers` when this call first needed the controllers."""
@@ -409,6 +427,9 @@ class GroupFinder:
         self._failures += 1
         self._refusal = group.refusal()
         self._why = self._refusal or f"group {group.gid} is silent: {group.why}"
+        self._tell_at = min(self._tell_at, trio.current_time() + TELL_S[0])
+        if trio.current_time() >= self._tell_at:
+            self.router.tell(self._refusal)
         await trio.sleep(group.pause(self._failures))
         if self._failures % len(group.addresses) == 0 or trio.current_time() >= self._turned_at + ATTEMPT_S:
             self._turn()
@@ -455,7 +476,7 @@ class GroupFinder:
         """The error's text at the deadline."""
         why = self.router.refusal() if self.shard < 0 else self._why
         if why and (self.shard < 0 or why == self._refusal):
-            return f"refused for {deadline_s} s: {why}"
+            return f"{REFUSED} {deadline_s} s: {why}"
         if self.shard < 0:
             why = f"the controllers are silent: {self.router.why()}"
         elif not why:

@@ -46,18 +46,6 @@ def has_store(folder: Path) -> bool:
     return any((folder / "state").glob("*.mdb"))
 
 
-def tell_refusals(kv: Client) -> None:
-    """For a command that waits for ever: say once if its calls to the controllers are refused. It goes on trying."""
-    import trio
-
-    async def tell() -> None:
-        while not (refusal := kv._router.refusal()):
-            await trio.sleep(1)
-        warn(f"refused, and trying again: {refusal}")
-
-    kv._router.rpc.start_soon(tell)
-
-
 def with_client(folder: Path, connect: str | None, deadline: float | None, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a client of the cluster, or of the store in the folder."""
     if connect is None and has_store(folder):
@@ -260,7 +248,6 @@ def watch(key: str | None, prefix: str | None, folder: Path, connect: str | None
         raise click.UsageError("give KEY or --prefix")
 
     async def work(kv: Client) -> None:
-        tell_refusals(kv)
         async for found, value, version, reset in kv.watch(
             None if key is None else raw(key), prefix=None if prefix is None else raw(prefix)
         ):

@@ -17,7 +17,7 @@ import trio
 
 from shardkv.errors import LockLost
 from shardkv.tools.cli.common import json_option, place_options, raw
-from shardkv.tools.cli.data import has_store, tell_refusals, with_client
+from shardkv.tools.cli.data import has_store, with_client
 from shardkv.tools.cluster.processes import open_process
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
@@ -92,8 +92,6 @@ def lock(
         fail(f"{folder}: a lock needs a cluster. On a single machine, flock(1) does the same", USAGE)
 
     async def work(kv: Client) -> int:
-        if wait is None:
-            tell_refusals(kv)
         held = kv.lock(raw(name), ttl, deadline_s=max(wait, TRY_S) if wait else wait)
         code = None
         try:
