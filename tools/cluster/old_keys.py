@@ -67,7 +67,11 @@ def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None 
     `kept` are the tokens that it has taken over, and `left_out` is how many others its source has. No source knows whether
     its cluster had TLS."""
     tokens = f"the operator's token of the new cluster is in {folder / TOKEN_FILE}. "
-    tokens += revived_text(kept) or "No other token was taken over: make new ones with `shardkv token add`"
+    own = manifest.token and manifest.token.verifier
+    for grant in [grant for grant in kept or () if grant.verifier == own]:
+        tokens += f"It is the old token {grant.name}, which may now do everything and cannot be withdrawn. "
+    others = kept and [grant for grant in kept if grant.verifier != own]
+    tokens += revived_text(others) or "No other token was taken over: make new ones with `shardkv token add`"
     tokens += f" (old tokens left out: {left_out})" * bool(left_out)
     encrypt = None if manifest.secret is None else manifest.secret.encrypt
     if encrypt:

@@ -14,11 +14,11 @@ import trio
 import trio.testing
 
 import shardkv
-from shardkv.client.api import _located
+from shardkv.client.api import _located, make_client, make_group_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role, Token, token_id
-from shardkv.raftlog.net.base import CallFailed, Denied, was_turned_away
+from shardkv.raftlog.net.base import CallFailed, Denied, Untrusted, was_turned_away
 from shardkv.redis.actions import RedisError
 from shardkv.redis.protocol import encode
 from shardkv.tools.cli.top import Sample, frame, picture
@@ -147,6 +147,13 @@ def test_a_copy_says_whether_it_has_tls(tmp_path, encrypt, host, said):
     assert said in access_lines(tmp_path, one_peer_each(f"{host}:1", secret=Token(TOKEN.secret, encrypt)))[1]
 
 
+def test_an_old_token_that_becomes_the_operators_is_not_told_with_its_old_role(tmp_path):
+    said = access_lines(
+        tmp_path, one_peer_each("127.0.0.1:1", token=TOKEN), [Grant("app", TOKEN.verifier, Role.READ, 0)]
+    )
+    assert "old token app, which may now do everything" in said[0] and "(read)" not in said[0]
+
+
 # --- refusals --------------------------------------------------------------------------------------------------------
 
 
@@ -167,6 +174,37 @@ def test_a_peer_that_is_down_does_not_hide_the_refusal_of_another():
     with pytest.raises(shardkv.Unavailable, match="were refused for 3 s: a:1: no such token") as raised:
         trio.run(ask, clock=trio.testing.MockClock(autojump_threshold=0))
     assert was_turned_away(raised.value)
+
+
+async def test_an_old_refusal_fails_no_call_that_a_peer_can_answer(autojump_clock):
+    async def call(address, *arguments, **options):
+        await trio.sleep(0.01)
+        if address != accepting:
+            raise Denied("this server has no TLS")
+        return [0]
+
+    caller, accepting = GroupCaller(SimpleNamespace(call=call), 1, ["a:1", "b:1", "c:1"], rng=Random(0)), ""
+    with pytest.raises(shardkv.Refused):
+        await caller.call(1, [], deadline_s=3)
+    await trio.sleep(2)
+    for accepting in ("c:1", "b:1"):  # noqa: B007 (`call` reads it)
+        assert await caller.call(1, [], deadline_s=3) == [0]
+
+
+@pytest.mark.parametrize("make", [make_client, make_group_client])
+@pytest.mark.parametrize("use", ["get", "lock"])
+async def test_a_call_without_a_deadline_logs_that_it_is_refused(make, use, nursery, autojump_clock, caplog):
+    async def call(*arguments, **options):
+        await trio.sleep(0.1)
+        raise Untrusted("wrong authority")
+
+    kv = make(SimpleNamespace(call=call, start_soon=nursery.start_soon), ["a:1"], rng=Random(0))
+    with pytest.raises(shardkv.Unavailable, match="refused for"):
+        await kv.get("k")
+    assert not caplog.messages
+    nursery.start_soon(kv.lock("k", 5).acquire if use == "lock" else lambda: kv.get("k", deadline_s=None))
+    await trio.sleep(100)
+    assert caplog.messages == ["shardkv: refused, and trying again: wrong authority"] * 2
 
 
 def test_top_shows_who_refuses():
