@@ -550,8 +550,7 @@ TRANSFER_PAUSE = 5
 def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
     """If this peer is short of space, hand over to a voter that can take writes. A transfer also delays deletes, so
     wait for a while after a failed one."""
-    spare = len(state.membership.voters) - state.membership.quorum
-    if not state.no_space or _short_voters(state, leader) > spare:
+    if not state.no_space or _needs_a_short_voter(state, leader):
         return
     if leader.transfer_to is not None or now < leader.transfer_until + TRANSFER_PAUSE * state.config.election_max_s:
         return
@@ -579,19 +578,22 @@ def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def short_of_space(state: CoreState, leader: Leader) -> bool:
-    """Writes that need space must be refused: this peer is short of space, or so many others are that no majority has
-    enough. This does not count during a transfer, because the next leader may have space."""
-    if leader.transfer_to is not None:
+    """Writes that need space must be refused: this peer is short of space, or no majority can do without a peer that is.
+    This does not count during a transfer, because the next leader may have space."""
+    return leader.transfer_to is None and (state.no_space or _needs_a_short_voter(state, leader))
+
+
+def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
+    """A voter is short of space, and those that have room and take entries are no majority."""
+    if not state.no_space and not any(
+        p.no_space and peer in state.membership.voting for peer, p in leader.progress.items()
+    ):
         return False
-    return state.no_space or _short_voters(state, leader) > len(state.membership.voters) - state.membership.quorum
-
-
-def _short_voters(state: CoreState, leader: Leader) -> int:
-    short = int(state.no_space)
-    for peer, progress in leader.progress.items():
-        if progress.no_space and state.membership.is_voter(peer):
-            short += 1
-    return short
+    members, since = state.membership, state.now - state.config.election_max_s
+    voters = [progress for _, progress in _other_voters(state, leader)]
+    with_room = sum(not p.no_space and p.may_lead(since) and p.send_mode is not SendMode.SNAPSHOT for p in voters)
+    with_room += not state.no_space and members.is_voter(state.me)
+    return with_room < members.quorum
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:

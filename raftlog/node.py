@@ -50,9 +50,11 @@ from shardkv.raftlog.messages import (
     SnapshotReply,
     SnapshotSpace,
     StateHash,
+    TransferNow,
 )
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.reads import NodeReads
+from shardkv.raftlog.rollback import FORKED
 from shardkv.raftlog.rsm import Backlog, Maintenance, Rsm
 from shardkv.raftlog.snapshot import SnapshotName, SnapshotReceiver, SnapshotSender
 from shardkv.raftlog.state import NOTHING, Effects, EntriesWanted, JournalEvent, Leader, Save
@@ -259,7 +261,13 @@ class Node:
         self._snapshots_in = SnapshotReceiver(
             self, rsm.machine, log, rsm.writer, lambda: self.limits.snapshot_reserve_bytes
         )
-        self._snapshot_out = SnapshotSender(self)
+        self._to_voter, self._to_learner = self._senders = SnapshotSender(self), SnapshotSender(self)
+        """A majority may need the voter, so it must not wait for a learner. To cancel the learner's snapshot would not do: a
+        voter that asks again and again would keep the learner out that is to replace it."""
+        self._offers = 0
+        """How often this peer has offered the lead because of its state/."""
+        self.on_fork: Callable[[str], Any] = lambda text: None
+        """Called when this peer first sees that writes may be lost (`CoreState.forked`)."""
         self.maintenance = Maintenance(self)
         self._alarm = TimedEvent()
         self._ring: Callable[[], Any] = self._alarm.ring
@@ -328,12 +336,14 @@ class Node:
 
     def deliver(self, envelopes: Sequence[Envelope]) -> None:
         """Messages from the network. Messages from removed peers are dropped. So are new entries while too many wait
-        to be applied; the leader sends them again."""
+        to be applied; the leader sends them again. A peer whose state/ is slow does not take the lead when it is offered."""
         membership = self.core.state.committed_membership
         for envelope in envelopes:
             if not membership.has_removed(envelope.sender):
                 if type(envelope.message) is StateHash:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
+                elif type(envelope.message) is TransferNow and self.maintenance.is_slow():
+                    self.core.state.mark("lead refused for a slow state")
                 elif type(envelope.message) is not AppendEntries or self._keeps_up():
                     self._inbox.append(envelope)
         self.wake()
@@ -609,6 +619,8 @@ class Node:
         if timed and not self._inbox:
             now = self.clock()
             if now >= core.deadline():
+                if self.is_blocked():
+                    self._offer_the_lead(now)
                 core.on_time(now)
         self._carry_out_all()
         if not timed and self._may_gather():
@@ -624,6 +636,27 @@ class Node:
         self._look_at_time()
         self.maintenance.work()
         self._in_turn = False
+
+    def is_blocked(self) -> bool:
+        """This peer can take no writes, because too much waits for a slow flush. The limit is twice that for refusing the
+        lead, so that peers with equal disks do not pass it around."""
+        return self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
+
+    def _offer_the_lead(self, now: float) -> None:
+        """Ask the other voters in turn: only they know how fast their state/ is. This peer leads until one accepts."""
+        role = self.core.state.role
+        if not isinstance(role, Leader) or role.transfer_to is not None:
+            return
+        if able := [peer for peer in self._successors(role, now) if not role.progress[peer].no_space]:
+            self.core.state.mark("lead offered for a slow state")
+            self.core.transfer(able[self._offers % len(able)], now)
+            self._offers += 1
+
+    def _successors(self, role: Leader, now: float) -> list[PeerId]:
+        """The other voters that could lead."""
+        state = self.core.state
+        voters = [peer for peer in state.peers() if state.membership.is_voter(peer)]
+        return [peer for peer in voters if role.progress[peer].may_lead(now - state.config.election_min_s)]
 
     def _may_gather(self) -> bool:
         """See `GATHER_BYTES`. A turn without a save applies all, so the next heartbeat does. No sooner would this peer
@@ -728,6 +761,8 @@ class Node:
         time_ms, boot = self.wall_ms(), self.core.state.boot
         self._journal.extend(JournalRecord(time_ms, boot, e.name, e.term, e.peer) for e in events)
         del self._journal[:-256]
+        if any(event.name == FORKED for event in events):
+            self.on_fork(self.core.state.forked)
 
     def _save(self, save: Save) -> None:
         self._has_saved = True
@@ -818,20 +853,24 @@ class Node:
             self._snapshots_in.on_chunk(envelope)
             return
         assert isinstance(envelope.message, SnapshotReply)
-        self._snapshot_out.on_reply(envelope.sender, envelope.message)
+        for sender in self._senders:
+            sender.on_reply(envelope.sender, envelope.message)
 
     def _send_snapshot_to(self, peer: PeerId) -> None:
         assert self._nursery is not None
-        if self._snapshot_out.peer is not None or self._snapshot_out.waits(peer) or self.core.state.needs_snapshot:
-            self.core.snapshot_ended(peer)  # only one at a time; the core asks again when the peer is heard
+        state = self.core.state
+        sender = self._to_voter if state.membership.is_voter(peer) else self._to_learner
+        later = any(one.peer == peer or one.waits(peer) for one in self._senders)
+        if later or sender.peer is not None or state.needs_snapshot:
+            self.core.snapshot_ended(peer)  # the core asks again when the peer is heard
         else:
-            self._snapshot_out.peer = peer
-            self._nursery.start_soon(self._snapshot_out.send, peer)
+            sender.peer = peer
+            self._nursery.start_soon(sender.send, peer)
 
     @property
     def snapshot_pin(self) -> int | None:
-        """The log after this index must be kept for the peer that is getting a snapshot; None if there is none."""
-        return self._snapshot_out.pin
+        """The log after this index must be kept for the peers that are getting a snapshot; None if there is none."""
+        return min((sender.pin for sender in self._senders if sender.pin is not None), default=None)
 
     def snapshot_ended(self, peer: PeerId, *, installed: bool) -> None:
         """A transfer has ended, with or without success."""
@@ -850,9 +889,7 @@ class Node:
         if isinstance(role, Leader):
             self._end_idle()
             now = self.clock()
-            voters = [p for p in self.core.state.peers() if self.core.state.membership.is_voter(p)]
-            alive = [p for p in voters if role.progress[p].may_lead(now - self.core.state.config.election_min_s)]
-            if alive:
+            if alive := self._successors(role, now):
                 to = max(alive, key=lambda p: (role.progress[p].match, -p))
                 self.core.transfer(to, now)
                 self._ring()

@@ -42,8 +42,8 @@ It leaves the term, removes the entries that it does not know to be committed, a
 
 **What is not promised.** Until there is proof, the peer votes and counts. Only the leader that got the acknowledgement
 has it, and only in its term. So a leader may be elected that lacks committed entries, or two in one term. A peer that
-notices this says so (`CoreState.forked`). It keeps what it has committed, and takes no snapshot, until its next start. A
-leader that went back may commit new entries with followers that lack the forgotten ones, or have compacted them.
+notices this says so (`CoreState.forked`). It keeps what it has committed, and takes no snapshot, until an operator steps in.
+A leader that went back may commit new entries with followers that lack the forgotten ones, or have compacted them.
 
 **The messages** are of level 1 (`shardkv.raftlog.levels`). They are shapes that nothing else uses:
 

@@ -483,7 +483,7 @@ class CoreState:
         self.formed_before = False
         """This peer is forming, but has acknowledged entries that it does not have (`shardkv.raftlog.rollback`)."""
         self.forked = ""
-        """How the group has contradicted its own history, if this peer has seen that since its start."""
+        """How the group has contradicted its own history, if this peer has seen that."""
         self.commit = max(min(hard.commit, self.log.last.index), initial.applied.index)
         self.delivered = self.applied = initial.applied.index
         self.first_stored = initial.base.index + 1

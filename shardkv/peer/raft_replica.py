@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from pathlib import Path
 from random import Random, SystemRandom
 from typing import Any
 
@@ -21,11 +22,12 @@ from shardkv.peer.address_book import MemberWatch
 from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
 from shardkv.peer.disk import STATE_STALL_S, open_disk
 from shardkv.peer.exports import ExportKeeper
-from shardkv.peer.followers import FollowerWatch
+from shardkv.peer.followers import LOOK_S, FollowerWatch
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
+from shardkv.places import FORKED_FILE
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.core import RaftCore
@@ -41,6 +43,7 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
 from shardkv.replies import level_in
+from shardkv.store.directory import sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
@@ -94,6 +97,8 @@ def health(node: Node, shortage: str = "") -> str:
     state, comparison = node.core.state, node.comparison
     if state.forked:
         return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy?"
+    if node.is_blocked():
+        return "its state/ is too slow: it takes no writes until a commit ends"
     if state.went_back:
         return "went back in time: it may vote again when a majority of the others has filled it"
     if state.needs_snapshot:
@@ -109,6 +114,18 @@ def health(node: Node, shortage: str = "") -> str:
     if not shortage and node.core.short_of_space():
         return "other peers of its group are short of space: only deletes are accepted"
     return shortage or "ok"
+
+
+def stored_fork(directory: Path) -> str:
+    """What the peer has seen before this start (`CoreState.forked`); "" if nothing, or if the loss was accepted."""
+    file = directory / FORKED_FILE
+    try:
+        seen = " ".join(file.read_text(errors="replace").split())[:200]
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise CannotOpen(f"{file}: {error.strerror}") from None
+    return f"before this start, {seen or 'it saw a fork'} (to accept that, delete {file}, and restart)"
 
 
 class RaftReplica(Replica):
@@ -162,6 +179,7 @@ class RaftReplica(Replica):
         )
         # If a new state differs from the others again, the disk is not the reason. So do not replace it twice.
         self.node.comparison.heal = not damage
+        self.node.core.state.forked, self.node.on_fork = stored_fork(settings.directory), self._store_fork
         self.envelopes = self.node.at_once(self.node.deliver)
         self.level = GroupLevel(self.node, lambda peer: self._offered(peer))
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
@@ -170,6 +188,15 @@ class RaftReplica(Replica):
         self._members = MemberWatch(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
         )
+
+    def _store_fork(self, text: str) -> None:
+        file = self.settings.directory / FORKED_FILE
+        try:
+            file.write_text(f"{text}\n")
+            sync_file(file)
+            sync_directory(file.parent)
+        except OSError as error:
+            self.trouble(f"{WRITES_LOST}, and its next start will forget that: {error}")
 
     def _new_transport(self, rng: Random) -> TcpTransport:
         settings = self.settings
@@ -332,6 +359,7 @@ class RaftReplica(Replica):
         for task in (self._transport.run, self._form, self._report_roles, self._scrub.run, self._followers.run):
             tasks.start_soon(task)
         tasks.start_soon(self._watch_members)
+        tasks.start_soon(self._report_health)
         await self.node.run()
 
     async def _ask_disk_ids(self, peer: int) -> list[Any]:
@@ -376,6 +404,19 @@ class RaftReplica(Replica):
                 kind = "leader" if now[0] else "follower"
                 self.on_event({"event": kind, "term": now[1], "leader": now[2]})
             await self.node.role_change()
+
+    async def _report_health(self) -> None:
+        """Log it when this peer begins to refuse writes, and why. A shortage of its own disk is logged where it is found."""
+        before = False
+        while True:
+            await trio.sleep(LOOK_S)
+            node = self.node
+            now = (
+                bool(node.core.state.forked) or node.is_blocked() or (node.core.short_of_space() and not self.shortage)
+            )
+            if now and not before:
+                self.trouble(health(node))
+            before = now
 
     async def stop(self) -> None:
         """See `Replica`."""

@@ -15,7 +15,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 
 ASIDE = "replaced"
-OWN_NAMES = ("log", "state", "ballast", "tokens", "addresses", "epoch", "retired", "exports", "repair")
+OWN_NAMES = ("log", "state", "ballast", "tokens", "addresses", "epoch", "retired", "forked", "exports", "repair")
 """What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
 
 

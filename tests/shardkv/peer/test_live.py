@@ -14,6 +14,8 @@ from shardkv.peer.disk import SET_ASIDE
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import DAMAGED_MAX, RaftReplica, create_peer, run_replicas
 from shardkv.peer.status import WRITES_LOST
+from shardkv.raftlog import rollback
+from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord, StoreError
 from tests.shardkv.peer.test_turns import leads, spec_of
 
@@ -118,6 +120,39 @@ async def test_a_damaged_record_erases_the_state_only_of_a_peer_that_has_seen_no
     with pytest.raises(StoreError, match=f"^{WRITES_LOST}: two leaders, and .*wrong checksum. Copy its directory"):
         await starts_of(tmp_path / "forked", lambda replica: (fork(replica), found(replica)))
     assert not (tmp_path / "forked" / "peer" / SET_ASIDE).exists()
+
+
+async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path) -> None:
+    def health_after_a_start() -> str:
+        replica = RaftReplica(spec, KvMachine(), lambda event: None)
+        try:
+            return replica.status()["health"]
+        finally:
+            replica.close()
+
+    async def see_a_fork(replica: RaftReplica) -> None:
+        await leads(replica)
+        rollback.lacks_committed(replica.node.core.state, 2, LogId(1, 7))
+        replica.node.wake()
+
+    class Meanwhile:
+        def __init__(self, replica: RaftReplica, server: Any) -> None:
+            self.replica, self.needs = replica, {}
+
+        async def run(self) -> None:
+            await see_a_fork(self.replica)
+            stop.set()
+
+    spec, stop = spec_of(tmp_path), trio.Event()
+    create_peer(spec, KvMachine())
+    await host(RaftReplica(spec, KvMachine(), lambda event: None), stop, Meanwhile)
+    for _ in range(2):
+        said = health_after_a_start()
+        assert said.startswith(WRITES_LOST) and "without the committed entry 1:7" in said
+    file = spec.directory / "forked"
+    assert f"delete {file}" in said
+    file.unlink()
+    assert health_after_a_start() == "ok"
 
 
 async def test_a_peer_that_has_seen_a_fork_does_not_restart_to_shrink_its_files(tmp_path: Path) -> None:
