@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from shardkv.client.router import Routing
 from shardkv.peer.status import PATIENCE_S, UNHEARD_S, Follower, Member, Problem, failures_survived
-from shardkv.tools.cluster.peer_calls import AnsweredRow, PeerRow, running
+from shardkv.tools.cluster.peer_calls import AnsweredRow, PeerRow, running, state_word
 
 STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS})
 """With these a peer still votes, and stores what its leader sends."""
@@ -39,6 +39,11 @@ class GroupHealth:
     def members(self) -> list[PeerRow]:
         """The rows of the voters and learners."""
         return [row for row in self.rows if row["state"] != "removed"]
+
+    @property
+    def refused(self) -> int:
+        """How many members could not be asked, because a handshake was refused. They may work all the same."""
+        return sum(state_word(row) == "refused" for row in self.members)
 
     @property
     def working(self) -> frozenset[int]:
@@ -172,6 +177,11 @@ class Health:
         """Every shard is served, and every peer does its part."""
         works = all(group.leader is not None and not any(group.problems.values()) for group in self.used)
         return works and self.routing is not None and not self.unserved
+
+    def election_s(self) -> float:
+        """How much longer than usual an election may take, by the peers' settings: two of the longest time-outs. That also
+        covers the time in which a restarted peer does not vote."""
+        return 4 * max((row.get("election_timeout_ms", 0) for row in running(self.rows)), default=0) / 1000
 
     def may_settle(self) -> bool:
         """See `GroupHealth.may_settle`. A shard may be moving."""

@@ -22,18 +22,18 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.copies import copy_text, running_elsewhere
 from shardkv.tools.cluster.health import GroupHealth, Health, judge_group, members_told, unserved_shards
-from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, peer_row, peer_statuses
+from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, peer_row, peer_statuses, state_word
 from shardkv.tools.failure import warn
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.local import LocalCluster
 
-ANSWER_S = 1.0
-"""How long a peer may take to answer."""
+ANSWER_S = 2.0
+"""How long a peer may take to answer. It may be in another region, and a first call takes several round trips."""
 ROUTING_S = 2.0
 """How long the controllers may take to tell the configuration."""
 AGAIN_S = 0.1
-"""The first pause between two rounds. Each further one is twice as long, up to `ANSWER_S`."""
+"""The first pause between two rounds. Each further one is twice as long, up to half of `ANSWER_S`."""
 
 
 @dataclass(frozen=True)
@@ -96,10 +96,11 @@ async def _settled(rpc: RpcClient, start: _Start, only: int | None = None) -> He
     that their leader tells. A shard is not served if it was not in any round."""
     goals: dict[int, int] = {}
     unserved: set[int] | None = None
-    until, pause_s = trio.current_time() + PATIENCE_S, AGAIN_S
+    until, longer_s, pause_s = trio.current_time() + PATIENCE_S, 0.0, AGAIN_S
     while True:
-        last = trio.current_time() >= until
+        last = trio.current_time() >= until + longer_s
         health = await _Round(rpc, start, goals).run()
+        longer_s = max(longer_s, health.election_s())
         if health.routing is not None:
             unserved = set(health.unserved) if unserved is None else unserved & health.unserved.keys()
             health = replace(health, unserved={shard: health.unserved[shard] for shard in sorted(unserved)})
@@ -110,8 +111,8 @@ async def _settled(rpc: RpcClient, start: _Start, only: int | None = None) -> He
         watched = health if only is None else health.groups.get(only, health)
         if last or not watched.may_settle():
             return health
-        await trio.sleep_until(min(until, trio.current_time() + pause_s))
-        pause_s = min(2 * pause_s, ANSWER_S)
+        await trio.sleep_until(min(until + longer_s, trio.current_time() + pause_s))
+        pause_s = min(2 * pause_s, ANSWER_S / 2)
 
 
 class _Round:
@@ -150,7 +151,7 @@ class _Round:
             gid
             for gid, group in groups.items()
             if gid not in (0, *configured, *self._answers)
-            and (not group.members or (known and all(row["state"] == "silent" for row in group.rows)))
+            and (not group.members or (known and all(state_word(row) == "silent" for row in group.rows)))
         )
         return Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
 
