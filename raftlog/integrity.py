@@ -116,9 +116,12 @@ class _Node(Protocol):
     def store_time(self, slack: Slack) -> None: ...
 
 
+ACCEPT_LOSS = "Replace it, or accept the loss: delete the file `forked` in its directory, and start it again"
+
+
 def fork_error(forked: str, why: str) -> StoreError:
     """What a peer that has seen a fork ends with, where another would start again by itself because of `why`."""
-    return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory before it starts again")
+    return StoreError(f"writes may be lost: {forked}, and {why}. Copy its directory. {ACCEPT_LOSS}")
 
 
 def _end(node: _Node, damage: CorruptRecord) -> None:

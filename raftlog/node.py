@@ -50,7 +50,6 @@ from shardkv.raftlog.messages import (
     SnapshotReply,
     SnapshotSpace,
     StateHash,
-    TransferNow,
 )
 from shardkv.raftlog.net.base import Transport
 from shardkv.raftlog.reads import NodeReads
@@ -174,6 +173,9 @@ REPEATS_FROM_ENTRIES = 16
 ALARM_AGAIN_MS = 100
 """If a command that the state machine waits for was not applied, the next attempt comes after this time."""
 
+PASS_ON_AGAIN_S = 60.0
+"""A peer that has handed over because its state/ is slow does not do so again for this long."""
+
 GATHER_BYTES, GATHER_S = 8 << 10, 0.1
 """A follower that has just saved entries lets so many bytes of committed ones wait, at most for so long. Nobody waits for
 them, and an entry that is applied alone, with the processor's caches cold, takes several times as long."""
@@ -264,8 +266,8 @@ class Node:
         self._to_voter, self._to_learner = self._senders = SnapshotSender(self), SnapshotSender(self)
         """A majority may need the voter, so it must not wait for a learner. To cancel the learner's snapshot would not do: a
         voter that asks again and again would keep the learner out that is to replace it."""
-        self._offers = 0
-        """How often this peer has offered the lead because of its state/."""
+        self._passed_on = (0, float("-inf"), 0)
+        """In which term, when and to whom this peer last tried to hand over because of its state/."""
         self.on_fork: Callable[[str], Any] = lambda text: None
         """Called when this peer first sees that writes may be lost (`CoreState.forked`)."""
         self.maintenance = Maintenance(self)
@@ -336,14 +338,12 @@ class Node:
 
     def deliver(self, envelopes: Sequence[Envelope]) -> None:
         """Messages from the network. Messages from removed peers are dropped. So are new entries while too many wait
-        to be applied; the leader sends them again. A peer whose state/ is slow does not take the lead when it is offered."""
+        to be applied; the leader sends them again."""
         membership = self.core.state.committed_membership
         for envelope in envelopes:
             if not membership.has_removed(envelope.sender):
                 if type(envelope.message) is StateHash:
                     self.comparison.compare(envelope.sender, envelope.message.at, envelope.message.state_hash)
-                elif type(envelope.message) is TransferNow and self.maintenance.is_slow():
-                    self.core.state.mark("lead refused for a slow state")
                 elif type(envelope.message) is not AppendEntries or self._keeps_up():
                     self._inbox.append(envelope)
         self.wake()
@@ -620,7 +620,7 @@ class Node:
             now = self.clock()
             if now >= core.deadline():
                 if self.is_blocked():
-                    self._offer_the_lead(now)
+                    self._pass_on(now)
                 core.on_time(now)
         self._carry_out_all()
         if not timed and self._may_gather():
@@ -638,19 +638,21 @@ class Node:
         self._in_turn = False
 
     def is_blocked(self) -> bool:
-        """This peer can take no writes, because too much waits for a slow flush. The limit is twice that for refusing the
-        lead, so that peers with equal disks do not pass it around."""
+        """This peer can take no writes, because too much waits for a flush that takes long."""
         return self._backlog.is_full() and self.maintenance.flushing_s() > 2 * self.core.state.config.storage_slow_s
 
-    def _offer_the_lead(self, now: float) -> None:
-        """Ask the other voters in turn: only they know how fast their state/ is. This peer leads until one accepts."""
-        role = self.core.state.role
-        if not isinstance(role, Leader) or role.transfer_to is not None:
+    def _pass_on(self, now: float) -> None:
+        """Hand over to the voter with the next number. Nobody knows how fast another peer's state/ is, so the lead goes
+        round until it reaches one that can write. If there is none, it stays after one round."""
+        state, (term, when, tried) = self.core.state, self._passed_on
+        role, again = state.role, term == state.term
+        if not isinstance(role, Leader) or role.transfer_to is not None or (not again and now < when + PASS_ON_AGAIN_S):
             return
         if able := [peer for peer in self._successors(role, now) if not role.progress[peer].no_space]:
-            self.core.state.mark("lead offered for a slow state")
-            self.core.transfer(able[self._offers % len(able)], now)
-            self._offers += 1
+            to = min(able, key=lambda peer: (peer <= (tried if again else state.me), peer))
+            state.mark("handed over for a slow state")
+            self._passed_on = (state.term, now, to)
+            self.core.transfer(to, now)
 
     def _successors(self, role: Leader, now: float) -> list[PeerId]:
         """The other voters that could lead."""

@@ -383,7 +383,6 @@ class Maintenance:
         self.due: float | None = None
         """The latest time of the next flush, on the node's clock; None if there is nothing to flush."""
         self._flush_began = 0.0
-        self._slow_until = float("-inf")
         self._first = self._find_first_stored()
         """The disk has no entry below this index."""
         self._kept: deque[_KeptRange] = deque()
@@ -402,11 +401,6 @@ class Maintenance:
     def flushing_s(self) -> float:
         """How long the flush under way has taken; 0 if there is none."""
         return 0.0 if self._node.rsm.flushing is None else self._node.clock() - self._flush_began
-
-    def is_slow(self) -> bool:
-        """A flush takes longer than `storage_slow_s`, or one that has just ended did."""
-        node = self._node
-        return self.flushing_s() > node.core.state.config.storage_slow_s or node.clock() < self._slow_until
 
     def work(self) -> None:
         """Called at the end of each turn: flush if it is time."""
@@ -432,17 +426,13 @@ class Maintenance:
         if state.installing is not None or state.needs_snapshot or self._node.failure is not None:
             return False
 
-        began = self._node.clock()
-
         def done() -> None:
-            if (now := self._node.clock()) - began > state.config.storage_slow_s:
-                self._slow_until = now + state.config.storage_stall_s
             self.compact()
             self._node.wake()
             on_done()
 
         if started := self._node.rsm.flush(done):
-            self._flush_began = began
+            self._flush_began = self._node.clock()
         return started
 
     async def all_flushed(self) -> None:

@@ -3,8 +3,8 @@
 
 `SnapshotSender` reads the leader's state in one read transaction and sends it in chunks. `SnapshotReceiver` writes
 them into the slot of state/ that is not live (`shardkv.raftlog.storage.state_tables`). When the snapshot is complete
-and its hash is right, it replaces the state in one step. A peer sends one snapshot and receives one at a time, and
-each chunk is acknowledged before the next one is sent.
+and its hash is right, it replaces the state in one step. A peer receives one snapshot at a time, and sends one
+to a voter and one to a learner. Each chunk is acknowledged before the next one is sent.
 
 **The rule of this module**: the old state stays whole until the new one is complete. A peer deletes its state earlier
 only if there is no space for both and the leader allows it.

@@ -593,6 +593,7 @@ def _a_step_grows(command: Transact) -> bool:
 def _table(*kinds: Kind) -> dict[type, Kind]:
     assert len({kind.code for kind in kinds}) == len(kinds), "two rows have one code"
     assert all(len(kind.fields) == len(kind.cls._fields) for kind in kinds), "each field needs its check"
+    assert all(kind.since <= LEVEL for kind in kinds), "a new level needs a higher LEVEL, or nothing would refuse it"
     return {kind.cls: kind for kind in kinds}
 
 

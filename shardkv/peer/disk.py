@@ -27,7 +27,8 @@ from typing import Any
 import trio
 
 from shardkv.peer.first_format import refuse_old_peer
-from shardkv.places import peer_name
+from shardkv.places import FORKED_FILE, peer_name
+from shardkv.raftlog.integrity import fork_error
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.recovery import recover
@@ -43,8 +44,8 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import ZERO, InitialState
 from shardkv.store.data_file import read_file_sizes
-from shardkv.store.directory import sync_directory
-from shardkv.store.engine import CorruptRecord, DamagedFile, StoreError, Writer
+from shardkv.store.directory import sync_directory, sync_file
+from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
 from shardkv.store.space import SHRINK_BYTES, SpaceMonitor, disk_free, shortage, shrinking_helps
@@ -88,6 +89,24 @@ def open_disk(
     return PeerDisk(log, state, initial)
 
 
+def store_fork(directory: Path, seen: str) -> None:
+    """Remember that writes may be lost (`CoreState.forked`). It is durable on return. Raises `OSError`."""
+    (directory / FORKED_FILE).write_text(f"{seen}\n")
+    sync_file(directory / FORKED_FILE)
+    sync_directory(directory)
+
+
+def stored_fork(directory: Path) -> str:
+    """What `store_fork` was told; "" if it was not called, or if the loss was accepted. Raises `CannotOpen`."""
+    try:
+        seen = " ".join((directory / FORKED_FILE).read_text(errors="replace").split())[:200]
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise CannotOpen(f"{directory / FORKED_FILE}: {error.strerror}") from None
+    return f"before this start, {seen or 'it saw a fork'}"
+
+
 def hard_state_lost(error: Exception, stamp: Stamp, folder: Path) -> HardStateLost:
     """The error for a damaged log/, with the way out. `folder` is the cluster's directory."""
     name = peer_name(stamp.gid, stamp.peer)
@@ -114,6 +133,8 @@ def _with_state(
             return _opened(log, path, stamp, machine, time_ms, map_bytes)
         except (DamagedFile, CorruptRecord, StateLost) as error:
             damage = str(error)
+    if forked := stored_fork(directory):
+        raise fork_error(forked, damage)
     _check_refill(log, damage)
     _set_aside(path)
     LmdbEngine.create(path, state_tables(machine.tables), stamp, fill_state, map_size_bytes=map_bytes)

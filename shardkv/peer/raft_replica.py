@@ -1,7 +1,7 @@
 """The replica of a peer of a Raft group: log/, state/, the Raft node, and its connections to the other peers.
 
 state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replicas` starts the next one in
-the same process with an empty state/. A peer that has seen a fork never starts again by itself: it would forget the fork.
+the same process with an empty state/. A peer that has seen a fork ends instead, and keeps its data.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from pathlib import Path
 from random import Random, SystemRandom
 from typing import Any
 
@@ -20,19 +19,18 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
 from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
-from shardkv.peer.disk import STATE_STALL_S, open_disk
+from shardkv.peer.disk import STATE_STALL_S, open_disk, store_fork, stored_fork
 from shardkv.peer.exports import ExportKeeper
 from shardkv.peer.followers import LOOK_S, FollowerWatch
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
-from shardkv.places import FORKED_FILE
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.integrity import Scrub, fork_error
+from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
@@ -44,7 +42,6 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
 from shardkv.replies import level_in
-from shardkv.store.directory import sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.space import make_ballast
@@ -102,7 +99,7 @@ def health(node: Node, shortage: str = "") -> str:
     """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
     state, comparison = node.core.state, node.comparison
     if state.forked:
-        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy?"
+        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy? {ACCEPT_LOSS}"
     if node.is_blocked():
         return "its state/ is too slow: it takes no writes until a commit ends"
     if state.went_back:
@@ -123,18 +120,6 @@ def health(node: Node, shortage: str = "") -> str:
     if not shortage and state.config.election_min_s > ELECTION_MS / 1000 and node.clock() < state.quiet_until:
         return "restarted: it may vote when its longest election time-out has passed"
     return shortage or "ok"
-
-
-def stored_fork(directory: Path) -> str:
-    """What the peer has seen before this start (`CoreState.forked`); "" if nothing, or if the loss was accepted."""
-    file = directory / FORKED_FILE
-    try:
-        seen = " ".join(file.read_text(errors="replace").split())[:200]
-    except FileNotFoundError:
-        return ""
-    except OSError as error:
-        raise CannotOpen(f"{file}: {error.strerror}") from None
-    return f"before this start, {seen or 'it saw a fork'} (to accept that, delete {file}, and restart)"
 
 
 class RaftReplica(Replica):
@@ -199,11 +184,8 @@ class RaftReplica(Replica):
         )
 
     def _store_fork(self, text: str) -> None:
-        file = self.settings.directory / FORKED_FILE
         try:
-            file.write_text(f"{text}\n")
-            sync_file(file)
-            sync_directory(file.parent)
+            store_fork(self.settings.directory, text)
         except OSError as error:
             self.trouble(f"{WRITES_LOST}, and its next start will forget that: {error}")
 

@@ -1,6 +1,5 @@
 """A group goes on with the peers that a majority needs, whatever the others are busy with or short of."""
 
-
 import pytest
 import trio
 
@@ -90,7 +89,7 @@ def test_a_leader_whose_state_is_slow_hands_over_to_a_peer_that_can_write(slow_f
         with trio.move_on_after(6):  # in the end, two slow peers of three stop any group
             await put_much(kv, 10)
         (now,) = group.leaders()
-        assert now not in slow and group.peers[now].node.status().term == term + 1
+        assert now not in slow and group.peers[now].node.status().term <= term + len(slow)
         assert "state/ is too slow" in health(group.peers[leader].node)
         if slow_follower is None:
             await put_much(kv, 1)
@@ -98,18 +97,18 @@ def test_a_leader_whose_state_is_slow_hands_over_to_a_peer_that_can_write(slow_f
     simulate(body)
 
 
-def test_if_all_states_are_slow_the_leader_stays_and_says_why():
+def test_if_all_states_are_slow_the_lead_goes_round_once_and_the_leader_says_why():
     async def body(world):
         group, kv, leader, _ = await started(world)
-        node = group.peers[leader].node
-        term = node.status().term
+        term = group.peers[leader].node.status().term
         for peer in group.peers.values():
             peer.state.conditions = SLOW
         with pytest.raises(KvError):
             await put_much(kv, 5)
-        assert "state/ is too slow" in health(node)
-        assert (await kv.get("k")).value == b"v"
-        await put_much(kv, 100)
-        assert group.leaders() == [leader] and node.status().term == term
+        assert "state/ is too slow" in health(group.peers[await group.wait_leader()].node)
+        with trio.move_on_after(45):
+            while True:
+                await put_much(kv, 100)
+        assert max(peer.node.status().term for peer in group.peers.values()) == term + 3
 
     simulate(body)

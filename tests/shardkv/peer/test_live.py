@@ -149,9 +149,12 @@ async def test_a_fork_outlasts_restarts_until_its_file_is_deleted(tmp_path: Path
     for _ in range(2):
         said = health_after_a_start()
         assert said.startswith(WRITES_LOST) and "without the committed entry 1:7" in said
-    file = spec.directory / "forked"
-    assert f"delete {file}" in said
-    file.unlink()
+    assert "delete the file `forked`" in said
+    (spec.directory / "state").rename(tmp_path / "away")
+    with pytest.raises(StoreError, match=f"^{WRITES_LOST}: .*state is missing"):
+        health_after_a_start()
+    (tmp_path / "away").rename(spec.directory / "state")
+    (spec.directory / "forked").unlink()
     assert health_after_a_start() == "ok"
 
 
