@@ -16,14 +16,13 @@ from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
-from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES, OPERATIONS_LEVEL
 
 # --- requests --------------------------------------------------------------------------------------------------------
 
 
 class Method(IntEnum):
-    """The calls that a group's peers answer. Numbers up to 31 are for the calls of this module."""
+    """The calls that a group's peers answer. Each has a row in `shardkv.methods`."""
 
     GET = 1
     WRITE = 2
@@ -53,15 +52,6 @@ class Method(IntEnum):
     BACKUP_OPEN = 80
     BACKUP_PAGE = 81
 
-
-NEEDS: dict[int, Role] = {
-    **dict.fromkeys((Method.GET, Method.GET_MANY, Method.SCAN, Method.STATUS), Role.READ),
-    **dict.fromkeys((Method.TTL, Method.EXPIRY, Method.WATCH, Method.CHANGES, Method.TICK), Role.READ),
-    **dict.fromkeys((Method.PEER_INFO, Method.PEER_STATUS, Method.PEER_MEMBERS), Role.READ),
-    Method.WRITE: Role.WRITE,
-    **dict.fromkeys((Method.READ_SHARD, Method.MOVE, Method.PEER_DISK_IDS, Method.PEER_UPGRADE), Role.PEER),
-}
-"""The role that a caller needs for each call. All other calls need ADMIN."""
 
 CONTROL_METHODS = range(32, 64)
 """The calls of the controllers, which `shardkv.ctrler.api` defines."""

@@ -45,7 +45,6 @@ from shardkv.protocol import (
     MAX_ENTRIES_BYTES,
     MAX_EPOCH,
     MAX_KEY_BYTES,
-    MAX_PAGE_BYTES,
     MAX_VALUE_BYTES,
     Code,
     DeleteShard,
@@ -57,8 +56,6 @@ from shardkv.protocol import (
     Summary,
     bad_request,
     checked_int,
-    checked_num,
-    checked_position,
     decode_entries,
     encode_entries,
     error,
@@ -305,16 +302,13 @@ class GroupMachine(VersionedMachine):
 
     # --- reading a frozen shard --------------------------------------------------------------------------------------
 
-    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: the entries after position `after`, first rows, then sessions. Raises
         `CodecError`.
 
         A frozen shard does not change. So all peers that have applied the freeze return the same page.
         """
         shard = self.checked_shard(txn, shard)
-        checked_num(num)
-        checked_position(after)
-        max_bytes = min(checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page"), MAX_PAGE_BYTES)
         record = self.record(txn, shard)
         if record.num < num:
             return error(Code.NOT_YET, num)

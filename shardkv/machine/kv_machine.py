@@ -4,8 +4,8 @@ kvsrv and kvraft; `shardkv.machine.group_machine` has the one for shard groups.
 **The rules**:
 
 * All calls are synchronous and deterministic: all peers get the same state.
-* `apply` and `read` never fail because of their input. If the bytes are not a valid command or call, the reply says
-  so.
+* `apply` never fails because of its input. If the bytes are not a valid command, the reply says so. `read` takes
+  arguments that the method's row has checked (`shardkv.methods`).
 * The state is in the tables. A machine remembers decoded records only to save time, and checks them against the
   stored bytes. Two threads may use it at the same time.
 """
@@ -20,7 +20,6 @@ from shardkv.machine import reasons, versioned
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
-    MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
     Code,
@@ -47,8 +46,6 @@ from shardkv.protocol import (
     Tag,
     Transact,
     bad_request,
-    checked_int,
-    checked_key,
     checked_shard,
     decode_command,
     encode_command,
@@ -58,7 +55,7 @@ from shardkv.protocol import (
     split_epoch,
 )
 from shardkv.raftlog import sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
+from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, OPERATIONS_LEVEL
 from shardkv.replies import ShardStatus
@@ -147,7 +144,7 @@ class VersionedMachine:
         """Apply a command that moves a shard. `now_ms` is the group's time. Returns the reply."""
         raise NotImplementedError
 
-    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
         raise NotImplementedError
 
@@ -380,27 +377,26 @@ class VersionedMachine:
         """
         try:
             if method == _GET:
-                return self.get(txn, array(args, 1)[0], now_ms)
+                return self.get(txn, args[0], now_ms)
             match method:
                 case Method.GET_MANY:
-                    return self.get_many(txn, array(args, 1)[0], now_ms)
+                    return self.get_many(txn, args[0], now_ms)
                 case Method.SCAN:
-                    shard, start, stop, limit, max_bytes = array(args, 5)
+                    shard, start, stop, limit, max_bytes = args
                     return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
                 case Method.READ_SHARD:
-                    return self.read_shard(txn, *array(args, 4))
+                    return self.read_shard(txn, *args)
                 case Method.TTL | Method.EXPIRY:
-                    return self.ttl(txn, array(args, 1)[0], now_ms, as_time=method == Method.EXPIRY)
+                    return self.ttl(txn, args[0], now_ms, as_time=method == Method.EXPIRY)
                 case Method.WATCH | Method.CHANGES:
-                    shard, prefix, exact, after = array(args, 4)
+                    shard, prefix, exact, after = args
                     answer = self.watch if method == Method.WATCH else self.changes
                     return answer(txn, shard, prefix, exact, after, now_ms)
                 case Method.TICK:
-                    _, record, scope = self._place(txn, self.checked_shard(txn, *array(args, 1)))
+                    _, record, scope = self._place(txn, self.checked_shard(txn, args[0]))
                     tick = sessions.counters(txn, scope).tick
                     return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
                 case Method.STATUS:
-                    array(args, 0)
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]
                 case _:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
@@ -409,17 +405,17 @@ class VersionedMachine:
         except versioned.Due:
             return DUE
 
-    def get(self, txn: ReadTxn, key: Any, now_ms: int = 0) -> list[Any]:
-        """The reply to GET. Raises `CodecError` if `key` is not a key."""
-        shard = shard_of(checked_key(key), self.shard_count(txn))
+    def get(self, txn: ReadTxn, key: bytes, now_ms: int = 0) -> list[Any]:
+        """The reply to GET."""
+        shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
-    def ttl(self, txn: ReadTxn, key: Any, now_ms: int, *, as_time: bool = False) -> list[Any]:
-        """The reply to TTL, or with `as_time` to EXPIRY. Raises `CodecError`."""
-        shard = shard_of(checked_key(key), self.shard_count(txn))
+    def ttl(self, txn: ReadTxn, key: bytes, now_ms: int, *, as_time: bool = False) -> list[Any]:
+        """The reply to TTL, or with `as_time` to EXPIRY."""
+        shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
@@ -431,18 +427,17 @@ class VersionedMachine:
         now_ms = max(now_ms + record.ahead_ms, record.time_ms)
         return [int(Code.OK), max(row.expires_ms - now_ms, 0) if row.expires_ms else None]
 
-    def watch(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
+    def watch(
+        self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
+    ) -> list[Any]:
         """The reply to WATCH, as it is now. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
-        if type(exact) is not bool:
-            raise CodecError(f"a watch is exact or not, but not {shown(exact)}")
-        watch = Watch(shard, checked_key(prefix), exact)
+        watch = Watch(shard, prefix, exact)
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         if after is None:
             return [int(Code.OK), record.changes, []]
-        checked_int(after, 0, (1 << 64) - 1, "the position of a watch")
         recent = self._recent.get(shard)
         if recent is None or recent.scope != scope:
             recent = RecentKeys(scope, record.changes)
@@ -464,7 +459,9 @@ class VersionedMachine:
                 return [int(Code.OK), number, rows]
         return [int(Code.OK), record.changes, rows]
 
-    def changes(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
+    def changes(
+        self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
+    ) -> list[Any]:
         """The reply to CHANGES. Raises `CodecError`."""
         reply = self.watch(txn, shard, prefix, exact, after, now_ms)
         if reply[0] == Code.OK:
@@ -472,10 +469,8 @@ class VersionedMachine:
             reply.append(reply[1] == record.changes and not versioned.has_expired_rows(txn, scope, record.time_ms))
         return reply
 
-    def get_many(self, txn: ReadTxn, keys: Any, now_ms: int = 0) -> list[Any]:
-        """The reply to GET_MANY. Raises `CodecError`."""
-        if len(array(keys)) > MAX_PAGE_ROWS:
-            raise CodecError(f"{len(keys)} keys; at most {MAX_PAGE_ROWS}")
+    def get_many(self, txn: ReadTxn, keys: list[bytes], now_ms: int = 0) -> list[Any]:
+        """The reply to GET_MANY."""
         replies: list[list[Any]] = []
         size = 0
         for key in keys:
@@ -489,16 +484,10 @@ class VersionedMachine:
         return [int(Code.OK), replies]
 
     def scan(
-        self, txn: ReadTxn, shard: Any, start: Any, stop: Any, limit: Any, max_bytes: Any, now_ms: int = 0
+        self, txn: ReadTxn, shard: int, start: bytes, stop: bytes | None, limit: int, max_bytes: int, now_ms: int = 0
     ) -> list[Any]:
         """The reply to SCAN. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
-        for bound in (start, b"" if stop is None else stop):
-            # A bound may be one byte longer than a key: it then comes directly after the longest key.
-            if type(bound) is not bytes or len(bound) > MAX_KEY_BYTES + 1:
-                raise CodecError(f"not a valid bound of a scan: {shown(bound)}")
-        checked_int(limit, 1, (1 << 63) - 1, "the limit of a scan")
-        checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page")
         record = self.record(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
@@ -604,6 +593,6 @@ class KvMachine(VersionedMachine):
         """Refused: this shard never moves."""
         return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
 
-    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """Refused: this shard never moves."""
         return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")

@@ -13,6 +13,7 @@ from typing import Any
 import cbor2
 
 from tests.fuzz.targets import AT, READS, TARGETS, serving_machine
+from tests.shardkv.boxes import checked_read
 
 ODD: tuple[Any, ...] = (
     None,
@@ -72,7 +73,7 @@ def served() -> Iterator[str]:
         machine.settle(txn)
         for method, args in READS.items():
             for other in changed(args):
-                yield f"{method.name} {other!r:.200}: {machine.read(txn, method, other, 5)!r:.200}"
+                yield f"{method.name} {other!r:.200}: {checked_read(machine, txn, method, other, 5)!r:.200}"
         yield f"state {machine.state_hash(txn).hex()}"
 
 

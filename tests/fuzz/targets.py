@@ -18,6 +18,7 @@ from unittest.mock import patch
 from shardkv.client.router import Routing, decode_routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
+from shardkv.methods import METHODS
 from shardkv.peer.metrics import request_line
 from shardkv.peer.tokens import checked_grants
 from shardkv.protocol import (
@@ -192,7 +193,7 @@ def _machine(data: bytes) -> None:
                 machine.settle(txn)
                 continue
             try:
-                args = array(loads(call[1:]))
+                args = METHODS[call[0]].arguments(array(loads(call[1:])))
             except CodecError:
                 continue
             machine.read(txn, call[0], args, at.time_ms)

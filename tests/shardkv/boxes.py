@@ -3,6 +3,7 @@
 from typing import Any
 
 from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.methods import METHODS
 from shardkv.protocol import (
     EMPTY_SUMMARY,
     Command,
@@ -11,13 +12,15 @@ from shardkv.protocol import (
     Install,
     InstallChunk,
     Method,
+    bad_request,
     encode_command,
     unpack_summary,
 )
-from shardkv.raftlog.codec import loads
+from shardkv.raftlog.codec import CodecError, array, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, plain
 from shardkv.raftlog.sessions import SESSIONS_MAX, apply_operation
 from shardkv.raftlog.types import LEVEL, LogId
+from shardkv.store.engine import ReadTxn
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 
 
@@ -49,7 +52,7 @@ class Box:
 
     def read(self, method: Method, *args: Any) -> list[Any]:
         with self.engine.read() as txn:
-            return self.machine.read(txn, method, list(args))
+            return checked_read(self.machine, txn, method, list(args))
 
     def get(self, key: bytes) -> list[Any]:
         return self.read(Method.GET, key)
@@ -88,3 +91,12 @@ def move(source: Box, target: Box, shard: int, num: int, *, page: int = 1 << 20)
         after = last
     assert target.do(Install(shard, num, unpack_summary(summary))) == [0]
     assert source.do(DeleteShard(shard, num)) == [0]
+
+
+def checked_read(machine: VersionedMachine, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
+    """The reply of a server: the method's row checks the arguments, and the machine reads."""
+    try:
+        args = METHODS[method].arguments(array(args))
+    except CodecError as problem:
+        return bad_request(problem)
+    return machine.read(txn, method, args, now_ms)

@@ -1,5 +1,6 @@
 """Versioned key/value without shards: the labs' semantics, pages, the hash, and apply and read as total functions."""
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ from hypothesis import strategies as st
 
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.methods import METHODS
 from shardkv.protocol import (
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
@@ -25,7 +27,7 @@ from shardkv.protocol import (
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Operation, StateMachine, plain
 from shardkv.store.engine import CorruptRecord
-from tests.shardkv.boxes import Box
+from tests.shardkv.boxes import Box, checked_read
 from tests.shardkv.model import Model
 
 MACHINE: StateMachine = KvMachine()
@@ -147,8 +149,9 @@ def test_a_server_without_shards_hands_none_over() -> None:
 )
 def test_what_is_no_call_is_refused(method: Any, args: Any) -> None:
     b = box()
+    read = partial(checked_read, b.machine) if method in METHODS else b.machine.read
     with b.engine.read() as txn:
-        assert b.machine.read(txn, method, args)[0] == Code.BAD_REQUEST
+        assert read(txn, method, args)[0] == Code.BAD_REQUEST
 
 
 def test_a_key_that_is_too_large_is_told_to_readers_too() -> None:
