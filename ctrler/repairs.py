@@ -19,8 +19,7 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
-from shardkv.config import MAX_NUM
-from shardkv.ctrler.api import Repair, checked_gid, checked_repair
+from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
 from shardkv.errors import Refused
@@ -33,7 +32,6 @@ from shardkv.protocol import (
     RaiseFloor,
     Revoke,
     checked_int,
-    checked_shard,
     decode_command,
     encode_command,
     error,
@@ -108,12 +106,6 @@ def unpack_repairs(value: bytes | None) -> Repairs:
         checked_moves(arrived),
         tuple(map(checked_repair, array(made))),
     )
-
-
-def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
-    """`value` as pairs of a shard and the number of a change. Raises `CodecError`."""
-    pairs = (array(pair, 2) for pair in array(value))
-    return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
 
 
 async def skip_versions(group: ShardGroup, shard: int, num: int) -> None:

@@ -40,7 +40,7 @@ from shardkv.peer.server import GroupServer
 from shardkv.places import MANIFEST_FILE
 from shardkv.protocol import MAX_REASON_CHARS, Code, KeyCommand, Method, error
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
+from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained, report
 from shardkv.raftlog.storage import format_of, mark_level
 from shardkv.replies import Reply, Versioned, decode_reply
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
@@ -193,7 +193,7 @@ class FolderServer:
         machine = _Machine()
         self._store = DirectKvServer(machine, self._engine, _wall_ms, _LEVEL, self._end, self._calls)
         self._writer = self._store.writer
-        self._server = GroupServer(self._store, machine, lambda peer: None)
+        self._server = GroupServer(self._store, machine, lambda peer: None, log=report)
         self._store.watchers = self._server.watchers
         self._manager = trio.open_nursery()
         self._nursery = await self._manager.__aenter__()

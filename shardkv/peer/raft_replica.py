@@ -19,6 +19,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
 from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
+from shardkv.peer.calls import Call
 from shardkv.peer.disk import STATE_STALL_S, open_disk
 from shardkv.peer.exports import ExportKeeper
 from shardkv.peer.followers import FollowerWatch
@@ -33,7 +34,7 @@ from shardkv.raftlog.integrity import Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
-from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.node import Node
@@ -256,19 +257,19 @@ class RaftReplica(Replica):
         """See `Replica`."""
         return self.node.core.transfer(to, self.node.clock())
 
-    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+    def on_request(self, call: Call, tasks: trio.Nursery) -> bool:
         """See `Replica`."""
-        match request.method:
+        match call.method:
             case Method.PEER_REPLACE:
-                tasks.start_soon(answer_replace, self.node, request)
+                call.start(tasks, answer_replace, self.node, call)
             case Method.PEER_UPGRADE:
-                tasks.start_soon(answer_upgrade, self.level, self.node, self.address_of, request)
+                call.start(tasks, answer_upgrade, self.level, self.node, self.address_of, call)
             case Method.PEER_ADD | Method.PEER_REMOVE:
-                tasks.start_soon(answer_change, self.node, self.address_of, request)
+                call.start(tasks, answer_change, self.node, self.address_of, call)
             case Method.PEER_MEMBERS:
-                request.reply([int(Code.OK), *self.members().encode()])
+                call.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_DISK_IDS:
-                request.reply([int(Code.OK), *self._forming.disk_ids.encode()])
+                call.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:
                 return False
         return True

@@ -18,8 +18,9 @@ from shardkv.client.router import GroupFinder, Router
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import scope_of
+from shardkv.methods import TICKET_BYTES
 from shardkv.peer.kvsrv import time_at_start
-from shardkv.peer.shard_views import TICKET_BYTES, rows_page
+from shardkv.peer.shard_views import rows_page
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
 from shardkv.store.engine import ReadTxn

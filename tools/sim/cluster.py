@@ -26,9 +26,10 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.service import ControllerService
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.calls import Gate, refuse_unknown
 from shardkv.peer.kvsrv import KvServer
-from shardkv.peer.server import Gate, GroupServer
-from shardkv.protocol import MAX_PAGE_BYTES
+from shardkv.peer.server import GroupServer
+from shardkv.protocol import CONTROL_METHODS, MAX_PAGE_BYTES
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.base import RpcClient
@@ -36,7 +37,7 @@ from shardkv.raftlog.sessions import SESSIONS_MAX
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.disk import SimWriter
-from shardkv.tools.sim.group import SimGroup, SimPeer, needs_of, server_name
+from shardkv.tools.sim.group import SimGroup, SimPeer, methods_of, server_name
 from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.tcp import TcpDriver, TcpNetwork
@@ -78,7 +79,9 @@ class SimKvServer:
         disk, _ = self.world._disk(name, "state", ("meta", *machine.tables))
         self._writer = self.world._writer(host, "state", disk, lambda error: self.crash())
         self.server = KvServer(machine, self._writer, partial(self.world._wall_ms, name), clock=self.world._clock(name))
-        host.serve(self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, needs_of(self._gid)))
+        host.serve(
+            self._gid, Gate(GroupServer(self.server, machine, self.names.get).on_requests, methods_of(self._gid))
+        )
 
     def crash(self, *peers: int) -> None:
         """Crash the server."""
@@ -169,7 +172,7 @@ class SimCluster:
             page_bytes=self._page_bytes,
             cluster=self._id,
         )
-        server.extra = lambda request: None if service.on_request(request) else request.reply([12, "unknown"])
+        server.extra = lambda call: service.on_request(call) if call.method in CONTROL_METHODS else refuse_unknown(call)
         alive.tasks.append(service.run)
 
     def _group_of(self, rpc: RpcClient, name: str) -> Any:

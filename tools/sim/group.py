@@ -9,21 +9,22 @@ from typing import Any, TypeVar
 
 import trio
 
-from shardkv.ctrler.api import NEEDS as CONTROLLERS_NEEDS
+from shardkv.ctrler.api import METHODS as CONTROLLERS_METHODS
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import VersionedMachine
-from shardkv.peer.admin import answer_change, answer_upgrade, levels_of, refuse_unknown
-from shardkv.peer.server import Gate, GroupServer
+from shardkv.methods import METHODS, Methods, Way
+from shardkv.peer.admin import answer_change, answer_upgrade, levels_of
+from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
+from shardkv.peer.server import GroupServer
 from shardkv.peer.shard_views import ShardViews
 from shardkv.places import peer_name
-from shardkv.protocol import NEEDS, Code, Method
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.membership import ANSWER_S, Formation, admit_replacement, fill_log_forming, read_disk_ids
-from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.recovery import recover
@@ -137,22 +138,22 @@ class SimPeer:
         self.scope.cancel()
 
 
-def _about_the_group(forming: Formation, peer: Callable[[Request], None], sink: RequestSink) -> RequestSink:
+def _about_the_group(forming: Formation, peer: Callable[[Call], None], sink: RequestSink) -> RequestSink:
     def on_requests(requests: Sequence[Request]) -> None:
         (request,) = requests  # the simulated network delivers one at a time
         if request.method == Method.PEER_DISK_IDS:
             request.reply(forming.disk_ids.encode())
         elif request.method in (Method.PEER_INFO, Method.PEER_UPGRADE, Method.PEER_ADD, Method.PEER_REMOVE):
-            peer(request)
+            Checker(peer, METHODS).on_requests(requests)
         else:
             sink(requests)
 
     return on_requests
 
 
-def needs_of(gid: int) -> dict[int, Role]:
-    """What the callers of a group must be, as with real peers."""
-    return {**NEEDS, **CONTROLLERS_NEEDS} if gid == 0 else NEEDS
+def methods_of(gid: int) -> Methods:
+    """The calls of a group, as with real peers."""
+    return CONTROLLERS_METHODS if gid == 0 else METHODS
 
 
 class SimGroup:
@@ -293,11 +294,11 @@ class SimGroup:
         forming = self._forming(host, node, initial)
         server = None
         if isinstance(machine, VersionedMachine):
-            server = GroupServer(node, machine, self._address_of)
+            server = GroupServer(node, machine, self._address_of, methods=methods_of(self._gid))
             server.extra = partial(self._for_a_backup, peer, ShardViews(node, machine, server.not_leader))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
             sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
-            host.serve(self._gid, Gate(self._guarded(sink, fatal), needs_of(self._gid)))
+            host.serve(self._gid, Gate(self._guarded(sink, fatal), methods_of(self._gid)))
         else:
             host.serve(self._gid, self._guarded(CommandServer(node, machine, self._address_of).on_requests, fatal))
         host.resume_request = self._guarded(lambda again: again(), fatal)
@@ -309,10 +310,12 @@ class SimGroup:
         if self._service is not None:
             self._service(self, peer, alive)
 
-    def _for_a_backup(self, peer: int, views: ShardViews, request: Request) -> None:
+    def _for_a_backup(self, peer: int, views: ShardViews, call: Call) -> None:
         alive = self.peers.get(peer)
-        if alive is not None and alive.nursery is not None and not views.on_request(request, alive.nursery):
-            refuse_unknown(request)
+        if call.row.way is not Way.BACKUP:
+            refuse_unknown(call)
+        elif alive is not None and alive.nursery is not None:
+            views.on_request(call, alive.nursery)
 
     def _host_ends(self, peer: int) -> None:
         if peer in self.peers:
@@ -323,7 +326,7 @@ class SimGroup:
         if peer in self.names and (self.names[peer], "log") in self._world._disks:
             self.start(peer)
 
-    def _about_the_peer(self, peer: int, request: Request) -> None:
+    def _about_the_peer(self, peer: int, request: Call) -> None:
         alive = self.peers.get(peer)
         if alive is not None and request.method == Method.PEER_INFO:
             request.reply([int(Code.OK), {**levels_of(alive.level), "controllers": list(self._controllers)}])
