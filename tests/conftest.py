@@ -12,6 +12,7 @@ import pytest
 
 from shardkv.compiled import libraries
 from shardkv.tools.cluster.settings import share_token
+from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
 from tests.tidy_rules import LINKED
 

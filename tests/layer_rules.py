@@ -15,7 +15,7 @@ LAYERS = {
         "version errors systems places",
         "config compiled",
         "protocol",
-        "arguments replies",
+        "arguments failures methods replies",
         "txn",
         "machine client",
         "redis",

@@ -169,17 +169,23 @@ MACHINES = (
     Mutant(
         "rights-are-not-judged",
         "whoever may connect may do everything",
-        (Edit("shardkv.peer.server", "        if role < Role.PEER:\n", "        if role < Role.NOBODY:\n"),),
+        (Edit("shardkv.peer.calls", "        if role < Role.PEER:\n", "        if role < Role.NOBODY:\n"),),
     ),
     Mutant(
         "a-reader-watches-the-controllers",
         "WATCH and TTL are open in group 0, so a reader gets the verifiers of all tokens",
-        (Edit("shardkv.ctrler.api", "_ABOUT_THE_PEER = (\n", "_ABOUT_THE_PEER = (Method.TTL, Method.WATCH,\n"),),
+        (
+            Edit(
+                "shardkv.ctrler.api",
+                "(Way.PEER, Way.MEMBERS)",
+                "(Way.PEER, Way.MEMBERS, Way.WATCH) or method == Method.TTL",
+            ),
+        ),
     ),
     Mutant(
         "a-stranger-is-served",
         "a caller without a token may read",
-        (Edit("shardkv.peer.server", "role = requests[0].role\n", "role = max(requests[0].role, Role.READ)\n"),),
+        (Edit("shardkv.peer.calls", "role = requests[0].role\n", "role = max(requests[0].role, Role.READ)\n"),),
     ),
     Mutant(
         "a-write-moves-shards",
@@ -187,8 +193,8 @@ MACHINES = (
         (
             Edit(
                 "shardkv.peer.server",
-                "            if request.method == _WRITE and self.machine.moves_shards(operation.command):\n",
-                "            if False:\n",
+                "        if call.method == _WRITE and self.machine.moves_shards(operation.command):\n",
+                "        if False:\n",
             ),
         ),
     ),
