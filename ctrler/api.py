@@ -56,7 +56,9 @@ from shardkv.client.router import STANDING as STANDING_METHOD
 from shardkv.client.router import TOKENS as TOKENS_METHOD
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, ShardConfig
 from shardkv.errors import Maybe, NoKey, Refused
-from shardkv.peer.tokens import Grant, grants_of
+from shardkv.methods import METHODS as GROUP_METHODS
+from shardkv.methods import Methods, Row, Way, each, ignored, list_of, number, optional, typed
+from shardkv.peer.tokens import Grant, checked_grant, grants_of
 from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
@@ -113,35 +115,6 @@ class RequestState(StrEnum):
     """It was cancelled or refused. `why` says why."""
     UNKNOWN = "unknown"
     """There is no change for this request. The request may still be on its way."""
-
-
-_ABOUT_THE_PEER = (
-    Method.PEER_INFO,
-    Method.PEER_STATUS,
-    Method.PEER_TRANSFER,
-    Method.PEER_SHUTDOWN,
-    Method.PEER_FAILPOINTS,
-    Method.PEER_REPLACE,
-    Method.PEER_VIEW,
-    Method.PEER_MEMBERS,
-    Method.PEER_ADD,
-    Method.PEER_REMOVE,
-)
-"""These calls need the same role in group 0 as in other groups."""
-
-NEEDS: dict[int, Role] = {
-    **dict.fromkeys((Control.QUERY, Control.STATUS, Control.HISTORY, Control.REQUEST, Control.REPAIRS), Role.READ),
-    Control.STANDING: Role.PEER,
-    Control.REPORT: Role.PEER,
-    Control.MEMBERS: Role.PEER,
-    # The records of the controllers contain the verifiers of tokens. So a new method is closed here by default.
-    **{method: Role.PEER for method in Method if method not in _ABOUT_THE_PEER},
-}
-"""The role that a caller needs for these calls in group 0. For all other calls see `shardkv.protocol.NEEDS`."""
-
-CHANGES = frozenset(
-    (Control.INIT, Control.JOIN, Control.LEAVE, Control.MOVE, Control.UPGRADE, Control.REBUILD, Control.RECOVER)
-)
 
 
 def checked_request(value: Any) -> bytes:
@@ -227,7 +200,7 @@ def _checked_text(value: Any) -> str:
 def checked_repair(value: Any) -> Repair:
     """`value` as a `Repair`."""
     kind, after, num, lost, text = array(value, 5)
-    numbers = (checked_int(number, 0, MAX_NUM, "a number") for number in (after, num))
+    numbers = (checked_int(one, 0, MAX_NUM, "a number") for one in (after, num))
     return Repair(
         _checked_text(kind), next(numbers), next(numbers), tuple(map(checked_gid, array(lost))), _checked_text(text)
     )
@@ -239,41 +212,74 @@ def checked_peers(value: Any) -> dict[int, dict[str, str]]:
     return {checked_gid(gid): checked_names(names) for gid, names in pairs}
 
 
-def checked_order(value: Any) -> RecoveryOrder:
-    """`value`, the arguments of RECOVER after the request, as a `RecoveryOrder`."""
-    lost, peers, highest, held, text = array(value, 5)
+def checked_moves(value: Any) -> frozenset[tuple[int, int]]:
+    """`value` as pairs of a shard and the number of a change."""
+    pairs = (array(pair, 2) for pair in array(value))
+    return frozenset((checked_shard(shard), checked_int(num, 1, MAX_NUM, "a number")) for shard, num in pairs)
+
+
+def _recovery(args: list[Any]) -> list[Any]:
+    """The request, and a `RecoveryOrder`."""
+    request, lost, peers, highest, held, text = array(args, 6)
     owners = {checked_shard(shard): checked_gid(gid) for shard, gid in (array(pair, 2) for pair in array(held))}
-    number = checked_int(highest, 0, MAX_NUM, "a number")
-    return RecoveryOrder(checked_gids(lost), checked_peers(peers), number, owners, _checked_text(text)[:TEXT_MAX])
+    highest = checked_int(highest, 0, MAX_NUM, "a number")
+    order = RecoveryOrder(checked_gids(lost), checked_peers(peers), highest, owners, _checked_text(text)[:TEXT_MAX])
+    return [checked_request(request), order]
 
 
-def check_change(method: int, args: list[Any]) -> None:
-    """Check the arguments of a change before it is queued."""
-    match method:
-        case Control.INIT | Control.JOIN:
-            request, groups = array(args, 2)
-            checked_groups(groups)
-        case Control.LEAVE:
-            request, gids = array(args, 2)
-            checked_gids(gids)
-        case Control.MOVE:
-            request, shard, gid = array(args, 3)
-            checked_shard(shard)
-            checked_gid(gid)
-        case Control.UPGRADE:
-            request, level = array(args, 2)
-            checked_level(level)
-        case Control.REBUILD:
-            request, peers, gids = array(args, 3)
-            checked_peers(peers)
-            for gid in array(gids):
-                checked_gid(gid)
-        case Control.RECOVER:
-            request = array(args, 6)[0]
-            checked_order(args[1:])
-        case _:
-            raise CodecError(f"method {method!r:.40} is not a change")
-    checked_request(request)
+def _standing(args: list[Any]) -> list[Any]:
+    """The reply is never BAD_REQUEST, by which peers know the controllers of earlier releases. The names of a
+    controller are dropped."""
+    try:
+        gid, names = array(args, 2)
+        return [gid, checked_names(names) if checked_int(gid, 0, MAX_GID, "a group") and names is not None else None]
+    except CodecError as problem:
+        raise Refused(str(problem)) from problem
+
+
+def _to_cancel(value: Any) -> int | bytes:
+    return value if type(value) is int else checked_request(value)
+
+
+def _token_name(value: Any) -> str:
+    if type(value) is not str:
+        raise Refused(f"there is no token {shown(value)}")
+    return value
+
+
+_CONFIG = number(0, 1 << 48, "a configuration")
+_PEER = number(0, MAX_GID, "a peer")
+
+METHODS: Methods = {
+    # The records of the controllers contain the verifiers of tokens. So only peers may make the calls of a shard group.
+    **{
+        method: row if row.way in (Way.PEER, Way.MEMBERS) else row._replace(role=Role.PEER)
+        for method, row in GROUP_METHODS.items()
+    },
+    Control.QUERY: Row(Role.READ, Way.CONTROL, each(optional(_CONFIG))),
+    Control.STATUS: Row(Role.READ, Way.CONTROL, each()),
+    Control.HISTORY: Row(Role.READ, Way.CONTROL, each(_CONFIG, optional(_CONFIG))),
+    Control.REQUEST: Row(Role.READ, Way.CONTROL, each(checked_request)),
+    Control.REPAIRS: Row(Role.READ, Way.CONTROL, ignored),
+    Control.CANCEL: Row(Role.ADMIN, Way.CONTROL, each(_to_cancel, lambda accept_loss: accept_loss is True)),
+    Control.FORGET: Row(Role.ADMIN, Way.CONTROL, each(checked_gid)),
+    Control.TOKENS: Row(Role.ADMIN, Way.CONTROL, ignored),
+    Control.GRANT: Row(Role.ADMIN, Way.CONTROL, lambda args: [checked_grant([*array(args, 3), 0])]),
+    Control.WITHDRAW: Row(Role.ADMIN, Way.CONTROL, each(_token_name)),
+    Control.RETIRE: Row(Role.ADMIN, Way.CONTROL, each(checked_gids, checked_moves)),
+    Control.PASS_ON: Row(Role.ADMIN, Way.CONTROL, each(checked_gid, typed(bytes, "a command"))),
+    Control.REPORT: Row(Role.PEER, Way.CONTROL, each(checked_gid, checked_names)),
+    Control.MEMBERS: Row(Role.PEER, Way.CONTROL, each(checked_gid, checked_names, list_of(_PEER), _PEER)),
+    Control.STANDING: Row(Role.PEER, Way.CONTROL, _standing),
+    Control.INIT: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_groups)),
+    Control.JOIN: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_groups)),
+    Control.LEAVE: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_gids)),
+    Control.MOVE: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_shard, checked_gid)),
+    Control.UPGRADE: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_level)),
+    Control.REBUILD: Row(Role.ADMIN, Way.CHANGE, each(checked_request, checked_peers, list_of(checked_gid))),
+    Control.RECOVER: Row(Role.ADMIN, Way.CHANGE, _recovery),
+}
+"""The calls that a peer of group 0 answers (`shardkv.methods`)."""
 
 
 # --- the client ------------------------------------------------------------------------------------------------------
@@ -303,7 +309,7 @@ def _history_of(reply: Reply) -> list[PastConfig]:
     history = []
     for row in array(reply.fields[0]):
         num, text, request, begun_ms, in_force_ms = array(row, 5)
-        if type(text) is not str or any(type(number) is not int for number in (num, begun_ms, in_force_ms)):
+        if type(text) is not str or any(type(one) is not int for one in (num, begun_ms, in_force_ms)):
             raise CodecError(f"not a past configuration: {shown(row)}")
         try:
             config = ShardConfig.from_json(text)
@@ -362,7 +368,7 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> Reply:
-        effect = method in CHANGES or method is Control.CANCEL
+        effect = METHODS[method].way is Way.CHANGE or method is Control.CANCEL
         body = await self._group.call(
             method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
         )

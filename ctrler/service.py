@@ -12,7 +12,7 @@ ask again.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
@@ -22,22 +22,8 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
-from shardkv.config import MAX_GID, MAX_SERVERS, ShardConfig
-from shardkv.ctrler.api import (
-    CHANGES,
-    NEEDS,
-    WAS_CANCELLED,
-    Control,
-    RequestState,
-    check_change,
-    checked_gid,
-    checked_gids,
-    checked_groups,
-    checked_names,
-    checked_order,
-    checked_peers,
-    checked_request,
-)
+from shardkv.config import MAX_SERVERS, ShardConfig
+from shardkv.ctrler.api import METHODS, WAS_CANCELLED, Control, RequestState
 from shardkv.ctrler.config_store import (
     CURRENT,
     NEXT,
@@ -54,10 +40,13 @@ from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
 from shardkv.ctrler.moves import UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import pass_on, recover, retire
-from shardkv.ctrler.repairs import REPAIRS, Repairs, checked_moves, unpack_repairs
+from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
 from shardkv.ctrler.upgrade import raise_cluster
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
+from shardkv.failures import Log, contain
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
+from shardkv.methods import Way
+from shardkv.peer.calls import Call
 from shardkv.peer.host import host
 from shardkv.peer.kvsrv_replica import KvsrvReplica, create_kvsrv
 from shardkv.peer.raft_replica import RaftReplica, create_peer, run_replicas
@@ -65,13 +54,13 @@ from shardkv.peer.replica import Event, Replica, wall_ms
 from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.standing import OwnPast
-from shardkv.peer.tokens import Grant, checked_grant
+from shardkv.peer.tokens import Grant
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, error
-from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import Request, RpcClient
+from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import LogId
 from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
 from shardkv.store.engine import ReadTxn
@@ -102,36 +91,31 @@ class QueuedChange:
     """A change, and all requests that asked for it. They rest while they wait: otherwise they would use up what their
     token may have unanswered, and the operator could neither ask about the change nor cancel it."""
 
-    def __init__(self, request: Request) -> None:
-        self.requests: list[Request] = []
+    def __init__(self, request: Call) -> None:
+        self.requests: list[Call] = []
         self.add(request)
 
-    def add(self, request: Request) -> None:
+    def add(self, request: Call) -> None:
         """The change was asked for again."""
         request.rest(resting=True)
         self.requests.append(request)
         if len(self.requests) > REPEATS_MAX:
-            _reply_to_resting(self.requests.pop(0), error(Code.MAYBE, "it was asked for again since"))
+            self.requests.pop(0).reply(error(Code.MAYBE, "it was asked for again since"))
         self._asked_at = trio.current_time()
 
-    def same(self, request: Request) -> bool:
+    def same(self, request: Call) -> bool:
         """Whether the request asks for this change."""
         first = self.requests[0]
         return bool(request.args[0]) and first.args == request.args and first.method == request.method
 
     def wanted(self) -> bool:
         """Whether somebody still waits for it."""
-        return trio.current_time() - self._asked_at < WANTED_S and not all(r.gone for r in self.requests)
+        return trio.current_time() - self._asked_at < WANTED_S and not all(r.request.gone for r in self.requests)
 
     def reply(self, body: list[Any]) -> None:
         """Reply to everybody who asked."""
         for request in self.requests:
-            _reply_to_resting(request, body)
-
-
-def _reply_to_resting(request: Request, body: list[Any]) -> None:
-    request.rest(resting=False)
-    request.reply(body)
+            request.reply(body)
 
 
 def _record(machine: VersionedMachine, view: ReadTxn, key: str) -> bytes | None:
@@ -159,9 +143,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
 
 
 class ControllerService:
-    """The controller of one peer; see `shardkv.peer.host.Service`."""
-
-    needs: Mapping[int, Role] = NEEDS
+    """The controller of one peer; see `shardkv.peer.host.Service`. For `log` see `shardkv.failures.contain`."""
 
     def __init__(
         self,
@@ -177,6 +159,7 @@ class ControllerService:
         page_bytes: int = MAX_PAGE_BYTES,
         cluster: bytes = b"",
         on_event: Callable[[dict[str, Any]], None] = lambda event: None,
+        log: Log | None = None,
     ) -> None:
         self.group = group
         self.machine = machine
@@ -202,6 +185,7 @@ class ControllerService:
         self._not_leader = not_leader
         self._wall_ms = wall_ms
         self._on_event = on_event
+        self._log = log
         self._queue: list[QueuedChange] = []
         self._running: QueuedChange | None = None
         self._cancelled: list[QueuedChange] = []
@@ -218,32 +202,28 @@ class ControllerService:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    def on_request(self, request: Request) -> bool:
-        """Take a request to the controllers. False if the method is unknown."""
-        method = request.method
+    def on_request(self, request: Call) -> None:
+        """Take a call of the controllers."""
+        method, sender = request.method, request.request
         if method == Control.QUERY and request.args == [None]:
             self._query(request)
         elif method == Control.TOKENS and self._knows_store:
             # Every peer asks for them every two seconds. If a majority had to confirm each of these reads, the
             # controllers would never be idle. A leader that was replaced may give an old list for a second or two.
-            self.group.when_readable(self._tokens, request.reply, anywhere=True)
+            request.read(self.group, self._tokens, request.reply, anywhere=True)
         elif method == Control.STANDING and self._knows_store:
-            self.group.when_readable(partial(self._standing, request.args), request.reply, anywhere=True)
-        elif method in CHANGES:
+            request.read(self.group, partial(self._standing, *request.args), request.reply, anywhere=True)
+        elif request.row.way is Way.CHANGE:
             self._enqueue(request)
-        elif method in tuple(Control):
-            if self._tasks is None or not self.group.is_leader():
-                request.reply(self._not_leader(self.group.leader()))
-            elif request.role < Role.ADMIN and self._serving[request.token] >= SERVING_MAX:
-                request.reply(error(Code.LATER))
-            else:
-                self._serving[request.token] += 1
-                self._tasks.start_soon(self._serve, request)
+        elif self._tasks is None or not self.group.is_leader():
+            request.reply(self._not_leader(self.group.leader()))
+        elif sender.role < Role.ADMIN and self._serving[sender.token] >= SERVING_MAX:
+            request.reply(error(Code.LATER))
         else:
-            return False
-        return True
+            self._serving[sender.token] += 1
+            request.start(self._tasks, self._serve, request)
 
-    def _query(self, request: Request) -> None:
+    def _query(self, request: Call) -> None:
         def answer(found: Any) -> None:
             if isinstance(found, NotLeader):
                 request.reply(self._not_leader(found.leader))
@@ -252,7 +232,7 @@ class ControllerService:
             else:
                 request.reply(found)
 
-        self.group.when_readable(self._routing, answer, caller=request)
+        request.read(self.group, self._routing, answer, caller=request.request)
 
     def _routing(self, view: ReadTxn) -> list[Any]:
         try:
@@ -277,13 +257,12 @@ class ControllerService:
                 return OwnPast(self._repairs(view).epoch)
         return OwnPast()
 
-    def _standing(self, args: list[Any], view: ReadTxn) -> list[Any]:
+    def _standing(self, gid: int, names: dict[str, str] | None, view: ReadTxn) -> list[Any]:
         """The reply to STANDING. It is never BAD_REQUEST, by which peers know the controllers of earlier releases."""
+        if names is not None:
+            known = [*self._heard.get(gid, {}).items(), *names.items()]
+            self._heard[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
         try:
-            gid, names = array(args, 2)
-            if checked_int(gid, 0, MAX_GID, "a group") and names is not None:
-                known = [*self._heard.get(gid, {}).items(), *checked_names(names).items()]
-                self._heard[gid] = dict(known[-MAX_SERVERS:]) if len(dict(known)) > MAX_SERVERS else dict(known)
             current, tokens = (_record(self.machine, view, key) for key in (CURRENT, TOKENS))
             repairs, num = self._repairs(view), 0 if current is None else unpack_config(current).num
             grants = None if tokens is None else [list(grant) for grant in unpack_grants(tokens)]
@@ -291,12 +270,7 @@ class ControllerService:
             return error(Code.REFUSED, str(problem))
         return [int(Code.OK), repairs.epoch if num else 0, num, gid in repairs.retired, grants]
 
-    def _enqueue(self, request: Request) -> None:
-        try:
-            check_change(request.method, request.args)
-        except CodecError as problem:
-            request.reply(bad_request(problem))
-            return
+    def _enqueue(self, request: Call) -> None:
         if not self.group.is_leader():
             request.reply(self._not_leader(self.group.leader()))
         elif (known := next((w for w in self._known() if w.same(request)), None)) is not None:
@@ -311,108 +285,80 @@ class ControllerService:
         """The changes that have no reply yet."""
         return [*([] if self._running is None else [self._running]), *self._cancelled, *self._queue]
 
-    async def _serve(self, request: Request) -> None:
+    async def _serve(self, request: Call) -> None:
         """Answer a request that is not a change, also while a change runs. It gets a reply even if this peer stops leading:
         an unanswered request counts against its token for as long as its connection lasts."""
         reply = error(Code.MAYBE, REPLACED)
         try:
-            reply = await self._guarded(partial(self._answer, request))
+            reply = await self._guarded(partial(self._answer, request), request)
         finally:
             request.reply(reply)
-            self._serving[request.token] -= 1
+            self._serving[request.request.token] -= 1
 
-    async def _answer(self, request: Request) -> list[Any]:
+    async def _answer(self, request: Call) -> list[Any]:
         args = request.args
         match request.method:
             case Control.QUERY:
-                (num,) = array(args, 1)
-                routing = await self.controller.query(checked_int(num, 0, 1 << 48, "a configuration"))
-                return [int(Code.OK), *encode_routing(routing)]
+                return [int(Code.OK), *encode_routing(await self.controller.query(*args))]
             case Control.STATUS:
-                array(args, 0)
                 return [int(Code.OK), await self._status()]
             case Control.HISTORY:
-                first, last = array(args, 2)
-                pasts = await self.controller.history(
-                    checked_int(first, 0, 1 << 48, "a configuration"),
-                    None if last is None else checked_int(last, 0, 1 << 48, "a configuration"),
-                )
+                pasts = await self.controller.history(*args)
                 rows = [[p.config.num, p.config.to_json(), p.request, p.begun_ms, p.in_force_ms] for p in pasts]
                 return [int(Code.OK), rows]
             case Control.CANCEL:
-                wanted, accept_loss = array(args, 2)
-                return [int(Code.OK), await self._cancel(wanted, accept_loss is True)]
+                return [int(Code.OK), await self._cancel(*args)]
             case Control.REQUEST:
-                (wanted,) = array(args, 1)
-                return [int(Code.OK), *await self._asked(checked_request(wanted))]
+                return [int(Code.OK), *await self._asked(*args)]
             case Control.TOKENS:
-                array(args, 0)
                 return [int(Code.OK), [list(grant) for grant in await self.controller.tokens()]]
             case Control.GRANT:
-                granted = checked_grant([*array(args, 3), self._wall_ms()])
-                await self.controller.change_tokens(partial(_grant, granted))
-                return [int(Code.OK)]
+                await self.controller.change_tokens(partial(_grant, args[0]._replace(made_ms=self._wall_ms())))
             case Control.WITHDRAW:
-                (name,) = array(args, 1)
-                await self.controller.change_tokens(partial(_withdraw, name))
-                return [int(Code.OK)]
+                await self.controller.change_tokens(partial(_withdraw, *args))
             case Control.FORGET:
-                (gid,) = array(args, 1)
-                await self.controller.forget(checked_gid(gid))
-                return [int(Code.OK)]
+                await self.controller.forget(*args)
             case Control.MEMBERS:
-                return await self._take_members(*array(args, 4))
-            case Control.STANDING | Control.REPAIRS | Control.RETIRE | Control.PASS_ON:
-                return await self._answer_about_repairs(request.method, args)
-            case _:
-                gid, names = array(args, 2)
-                await self.controller.report(checked_gid(gid), checked_names(names))
+                await self._take_members(*args)
+            case Control.REPORT:
+                await self.controller.report(*args)
                 self._pause_s = CLEAN_S  # the group is back, so clean up soon
                 self._reported.set()
                 self._wake.set()
-                return [int(Code.OK)]
-
-    async def _take_members(self, gid: Any, names: Any, peers: Any, next_id: Any) -> list[Any]:
-        """Leaders repeat their reports. If one has no news, it must not wake idle controllers."""
-        members = [checked_int(peer, 0, MAX_GID, "a peer") for peer in array(peers)]
-        below = checked_int(next_id, 0, MAX_GID, "a peer")
-        await self.controller.report(
-            checked_gid(gid),
-            checked_names(names),
-            newest=not self._knows_store,
-            removed=lambda peer: peer < below and peer not in members,
-        )
+            case Control.PASS_ON:
+                return await pass_on(self.controller, *args)
+            case Control.RETIRE:
+                await retire(self.controller, args[0], args[1], self._level.committed())
+            case _:
+                return await self._answer_about_repairs(request.method, args)
         return [int(Code.OK)]
 
+    async def _take_members(self, gid: int, names: dict[str, str], members: list[int], below: int) -> None:
+        """Leaders repeat their reports. If one has no news, it must not wake idle controllers."""
+        await self.controller.report(
+            gid, names, newest=not self._knows_store, removed=lambda peer: peer < below and peer not in members
+        )
+
     async def _answer_about_repairs(self, method: int, args: list[Any]) -> list[Any]:
-        if method == Control.PASS_ON:
-            gid, command = array(args, 2)
-            if type(command) is not bytes:
-                raise CodecError("a command must be bytes")
-            return await pass_on(self.controller, checked_gid(gid), command)
-        if method == Control.RETIRE:
-            gids, arrived = array(args, 2)
-            await retire(self.controller, checked_gids(gids), checked_moves(arrived), self._level.committed())
-            return [int(Code.OK)]
         state = await self.controller.read_state()  # after this read, the peer's own state has everything
         if method == Control.STANDING:
-            return self._standing(args, self.group.view)
+            return self._standing(args[0], args[1], self.group.view)
         posted = self.controller.repairs().until((state.running.config if state.running else state.current).num)
         return [int(Code.OK), [list(one) for one in posted.made], sorted(posted.retired)]
 
     def _waits(self, wanted: bytes) -> QueuedChange | None:
         return next((waiting for waiting in self._queue if waiting.requests[0].args[0] == wanted), None)
 
-    async def _cancel(self, wanted: Any, accept_loss: bool) -> int:
+    async def _cancel(self, wanted: int | bytes, accept_loss: bool) -> int:
         """Cancel the change with this number, or of this request. A repeat has the same answer, and no further effect."""
         state = await self.controller.read_state()
-        if type(wanted) is int:
+        if isinstance(wanted, int):
             num = checked_int(wanted, 1, state.current.num + (state.running is not None), "the number of a change")
         elif state.running is not None and state.running.request == wanted:
             # The store decides, not the queue: the repeats of a change that an earlier leader began wait there, too.
             num = state.running.config.num
         else:
-            return await self._cancel_request(checked_request(wanted))
+            return await self._cancel_request(wanted)
         with suppress(NotRunning):
             await self.controller.cancel(Cancel.ACCEPT_LOSS if accept_loss else Cancel.YES, num=num)
         return num
@@ -466,8 +412,9 @@ class ControllerService:
             "waiting": [waiting.requests[0].args[0] for waiting in self._queue],
         }
 
-    async def _guarded(self, work: Callable[[], Any]) -> list[Any]:
-        """The reply of `work`, or the error reply for its exception."""
+    async def _guarded(self, work: Callable[[], Any], request: Call | None = None) -> list[Any]:
+        """The reply of `work`, or the error reply for its exception. Also after a bug the work is only dropped: a stored
+        change would otherwise end each controller that takes it up."""
         found: list[list[Any]] = []
         try:
             found.append(await work())
@@ -479,6 +426,9 @@ class ControllerService:
             found.append(error(Code.NO_KEY))
         except* (KvError, UnexpectedReply) as others:
             found.append(error(Code.MAYBE, str(leaves(others)[0])))
+        except* Exception as bugs:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            reply = request.failure(bugs) if request else error(Code.MAYBE, contain(bugs, "a change", self._log))
+            found.insert(0, reply)
         return found[0]
 
     # --- the work of the leader --------------------------------------------------------------------------------------
@@ -534,7 +484,7 @@ class ControllerService:
             await trio.sleep(CLEAN_S / 4)
         return number_of(reply)
 
-    async def _with_cleanup(self, work: Callable[[], Any]) -> list[Any]:
+    async def _with_cleanup(self, work: Callable[[], Any], request: Call | None = None) -> list[Any]:
         """As `_guarded`, and clean up after earlier changes meanwhile. A change may wait for hours, and a group that comes
         back must hear soon which shards it has lost or kept."""
 
@@ -548,7 +498,7 @@ class ControllerService:
         self._reported = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(clean)
-            reply = await self._guarded(work)
+            reply = await self._guarded(work, request)
             nursery.cancel_scope.cancel()
         return reply
 
@@ -566,7 +516,7 @@ class ControllerService:
         reply = error(Code.MAYBE, REPLACED)
         self._running = waiting
         try:
-            reply = await self._with_cleanup(partial(self._carry_out, waiting.requests[0]))
+            reply = await self._with_cleanup(partial(self._carry_out, waiting.requests[0]), waiting.requests[0])
         finally:
             self._running = None
             waiting.reply(reply)
@@ -575,7 +525,7 @@ class ControllerService:
             await self._guarded(partial(self.controller.clean, number_of(sent), after_change=True))
         return sent.code is not Code.MAYBE
 
-    async def _carry_out(self, request: Request) -> list[Any]:
+    async def _carry_out(self, request: Call) -> list[Any]:
         args = request.args
         match request.method:
             case Control.UPGRADE:
@@ -583,18 +533,16 @@ class ControllerService:
                 await raise_cluster(self._level, await self.controller.groups(current), args[1])
                 return [int(Code.OK), current.num]
             case Control.REBUILD:
-                rebuild = Rebuild(
-                    self.controller, checked_peers(args[1]), self._heard, args[2], self._level.committed()
-                )
+                rebuild = Rebuild(self.controller, args[1], self._heard, args[2], self._level.committed())
                 num = await rebuild.run(args[0], self._wall_ms())
             case Control.RECOVER:
-                num = await recover(self.controller, checked_order(args[1:]), args[0], self._level.committed())
+                num = await recover(self.controller, args[1], args[0], self._level.committed())
             case Control.INIT:
-                num = await self.controller.init_config(checked_groups(args[1]), args[0])
+                num = await self.controller.init_config(args[1], args[0])
             case Control.JOIN:
-                num = await self.controller.join(checked_groups(args[1]), args[0])
+                num = await self.controller.join(args[1], args[0])
             case Control.LEAVE:
-                num = await self.controller.leave(checked_gids(args[1]), args[0])
+                num = await self.controller.leave(args[1], args[0])
             case _:
                 num = await self.controller.move(args[1], args[2], args[0])
         self._on_event({"event": "config", "num": num})
@@ -608,8 +556,8 @@ def _grant(granted: Grant, grants: dict[str, Grant]) -> None:
     grants[granted.name] = granted
 
 
-def _withdraw(name: Any, grants: dict[str, Grant]) -> None:
-    if type(name) is not str or grants.pop(name, None) is None:
+def _withdraw(name: str, grants: dict[str, Grant]) -> None:
+    if grants.pop(name, None) is None:
         raise Refused(f"there is no token {name!r:.80}")
 
 
@@ -664,10 +612,11 @@ async def run_controller(settings: PeerSettings, *, on_event: Callable[[Event], 
             wall_ms=wall_ms,
             level=replica.level,
             on_event=on_event,
+            log=replica.failed,
         )
 
     kind = KvsrvReplica if settings.is_kvsrv else RaftReplica
     await run_replicas(
         lambda **after: kind(settings, KvMachine(), on_event, partial(configuration, shards=settings.shards), **after),
-        lambda replica: host(replica, stop, make_service),
+        lambda replica: host(replica, stop, make_service, METHODS),
     )

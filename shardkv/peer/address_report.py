@@ -6,7 +6,6 @@ own address, and a leader which peers were removed. In turn each peer keeps aski
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -15,6 +14,7 @@ import trio
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import MEMBERS, REPORT
 from shardkv.errors import Refused, Unavailable
+from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.members import ANSWER_S
 from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import compare_shards
@@ -22,8 +22,7 @@ from shardkv.peer.standing import OwnPast, past_of
 from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import CallFailed, Request
+from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.replies import code_in, controllers_in, reply_array
 from shardkv.store.engine import ReadTxn
@@ -40,14 +39,12 @@ FOLLOW_S = 2.0
 class AddressReport:
     """The `Service` of a peer of a shard group."""
 
-    needs: Mapping[int, Role] = {}
-
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
-    def on_request(self, request: Request) -> bool:
-        """It answers no requests."""
-        return False
+    def on_request(self, call: Call) -> None:
+        """It answers no calls."""
+        refuse_unknown(call)
 
     def past(self, view: ReadTxn) -> OwnPast:
         """See `Service`."""

@@ -5,20 +5,19 @@ docs/protocol.md has the calls, and `shardkv.peer.status` the keys of the status
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, cast
 
 import trio
 
+from shardkv.peer.calls import Call
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
 from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
-from shardkv.protocol import Code, Method, bad_request, checked_int, checked_level, error
-from shardkv.raftlog.codec import MAX_INT, CodecError, array
+from shardkv.protocol import Code, Method, error
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.membership import admit_replacement
-from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import LEVEL, Member, ReplacementRefused
 from shardkv.store.failpoints import FAILPOINTS, BadFailpoint, arm
@@ -28,13 +27,9 @@ STATUS_S = 0.05
 """How old a status may be. A caller who asks thousands of times at once must not stop the peer."""
 REPLACE_S = 5.0
 """How long a leader tries to get its group's consent to a replacement."""
-MAX_PEER = (1 << 31) - 1
-"""The highest number of a peer."""
-OF_THE_GROUP = (Method.PEER_REPLACE, Method.PEER_UPGRADE, Method.PEER_ADD, Method.PEER_REMOVE)
-"""A caller of these must name the group that it means."""
 
 
-def set_failpoints(specs: list[Any], *, allowed: bool) -> list[Any]:
+def set_failpoints(specs: list[str], *, allowed: bool) -> list[Any]:
     """Set the failpoints in `specs`, or none of them if one is wrong. Returns the reply. It is refused unless the
     peer was started for this."""
     if not allowed:
@@ -54,60 +49,43 @@ def levels_of(level: Level) -> Levels:
     return {"version": VERSION, "level": level.committed(), "level_max": LEVEL}
 
 
-async def answer_upgrade(level: Level, node: Node, address_of: Callable[[int], str | None], request: Request) -> None:
+async def answer_upgrade(level: Level, node: Node, address_of: Callable[[int], str | None], call: Call) -> None:
     """Answer PEER_UPGRADE. A peer that does not lead names the leader, because the caller may lack its address."""
     led = node.is_leader()  # then it may propose the level, and NOT_LEADER would say that nothing has happened
     try:
-        await level.raise_to(checked_level(array(request.args, 1)[0]))
-    except CodecError as problem:
-        request.reply(bad_request(problem))
+        await level.raise_to(call.args[0])
     except NotRaised as refusal:
         if refusal.later and not led:
             leader = node.leader()
-            request.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
+            call.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
         else:
-            request.reply(error(Code.MAYBE if refusal.later else Code.REFUSED, str(refusal)))
+            call.reply(error(Code.MAYBE if refusal.later else Code.REFUSED, str(refusal)))
     else:
-        request.reply([int(Code.OK)])
+        call.reply([int(Code.OK)])
 
 
-async def answer_replace(node: Node, request: Request) -> None:
+async def answer_replace(node: Node, call: Call) -> None:
     """Answer PEER_REPLACE."""
-    if [type(item) for item in request.args] != [int, int]:
-        request.reply(error(Code.BAD_REQUEST, "the arguments must be a peer's number and an incarnation"))
-        return
-    peer, incarnation = request.args
+    peer, incarnation = call.args
     outcome = await admit_replacement(node, peer, incarnation, REPLACE_S)
     if isinstance(outcome, ReplacementRefused):
-        request.reply(error(Code.REFUSED, outcome.why))
+        call.reply(error(Code.REFUSED, outcome.why))
     else:
-        request.reply([int(Code.OK), list(outcome)])
+        call.reply([int(Code.OK), list(outcome)])
 
 
-async def answer_change(node: Node, address_of: Callable[[int], str | None], request: Request) -> None:
+async def answer_change(node: Node, address_of: Callable[[int], str | None], call: Call) -> None:
     """Answer PEER_ADD or PEER_REMOVE."""
-    adds = request.method == Method.PEER_ADD
-    try:
-        peer, *rest = array(request.args, 2 if adds else 1)
-        peer = checked_int(peer, 0, MAX_PEER, "a peer")
-        new = [Member(peer, checked_int(number, 1, MAX_INT - 1, "an incarnation")) for number in rest]
-    except CodecError as problem:
-        request.reply(bad_request(problem))
-        return
     if not node.is_leader():
         leader = node.leader()
-        request.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
+        call.reply(error(Code.NOT_LEADER, leader, None if leader is None else address_of(leader)))
         return
-    outcome = await (add_member(node, new[0]) if adds else remove_member(node, peer))
+    adds = call.method == Method.PEER_ADD
+    outcome = await (add_member(node, Member(*call.args)) if adds else remove_member(node, *call.args))
     if isinstance(outcome, ReplacementRefused):
-        request.reply(error(Code.MAYBE if outcome.later else Code.REFUSED, outcome.why))
+        call.reply(error(Code.MAYBE if outcome.later else Code.REFUSED, outcome.why))
     else:
-        request.reply([int(Code.OK), list(outcome)])
-
-
-def refuse_unknown(request: Request) -> None:
-    """Refuse a method that does not exist."""
-    request.reply(error(Code.BAD_REQUEST, f"unknown method {request.method!r:.40}"))
+        call.reply([int(Code.OK), list(outcome)])
 
 
 class Admin:
@@ -131,31 +109,25 @@ class Admin:
         self._recent: PeerStatus | None = None
         self._recent_until = 0.0
 
-    def on_requests(self, requests: Sequence[Request]) -> None:
-        """Answer callers that did not name a group."""
-        for request in requests:
-            if request.method in OF_THE_GROUP or not self.on_request(request):
-                refuse_unknown(request)
-
-    def on_request(self, request: Request) -> bool:
-        """Answer the request. False if it is none of these calls."""
-        match request.method:
+    def on_request(self, call: Call) -> bool:
+        """Answer the call. False if it is none of these calls."""
+        match call.method:
             case Method.PEER_INFO:
-                request.reply([int(Code.OK), self._info()])
+                call.reply([int(Code.OK), self._info()])
             case Method.PEER_STATUS:
-                request.reply([int(Code.OK), self._recent_status()])
+                call.reply([int(Code.OK), self._recent_status()])
             case Method.PEER_TRANSFER:
-                to = request.args[0] if len(request.args) == 1 else None
-                request.reply([int(Code.OK), isinstance(to, int) and self._replica.transfer(to)])
+                (to,) = call.args
+                call.reply([int(Code.OK), to is not None and self._replica.transfer(to)])
             case Method.PEER_SHUTDOWN:
-                request.reply([int(Code.OK), True])
+                call.reply([int(Code.OK), True])
                 self._stop.set()
             case Method.PEER_FAILPOINTS:
-                request.reply(set_failpoints(request.args, allowed=self._replica.settings.failpoints))
+                call.reply(set_failpoints(call.args, allowed=self._replica.settings.failpoints))
             case Method.PEER_VIEW:
-                self._views.on_request(request)
+                self._views.on_request(call)
             case _:
-                return self._replica.on_request(request, self._tasks)
+                return self._replica.on_request(call, self._tasks)
         return True
 
     def _info(self) -> PeerInfo:

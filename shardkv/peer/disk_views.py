@@ -25,13 +25,12 @@ import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import trio
 
+from shardkv.peer.calls import Call
 from shardkv.protocol import Code, bad_request, error
-from shardkv.raftlog.codec import CodecError, array
-from shardkv.raftlog.net.base import Request
+from shardkv.raftlog.codec import CodecError
 
 PAGE_BYTES = 64 << 10
 """The most bytes in a page."""
@@ -43,8 +42,6 @@ IDLE_S = 15.0
 """A view ends after this time without a request."""
 VIEWS_MAX = 16
 """The most views at the same time. Further ones are refused."""
-WORDS_MAX_BYTES = 16 << 10
-"""The longest command, in bytes."""
 END_S = 5.0
 """How long a process may take to end after SIGTERM. Then it is killed."""
 
@@ -53,8 +50,14 @@ class _View:
     """One process, and the requests for its pages. Only one request may wait."""
 
     def __init__(self) -> None:
-        self.ask, self.asked = trio.open_memory_channel[Request](1)
+        self.ask, self.asked = trio.open_memory_channel[Call](1)
         self.scope = trio.CancelScope()
+        self.taken: Call | None = None
+
+    async def take(self) -> Call:
+        """The next request for a page."""
+        self.taken = await self.asked.receive()
+        return self.taken
 
 
 class DiskViews:
@@ -77,40 +80,37 @@ class DiskViews:
         async with trio.open_nursery() as self._nursery:
             await trio.sleep(math.inf)
 
-    def on_request(self, request: Request) -> None:
+    def on_request(self, call: Call) -> None:
         """Answer a PEER_VIEW request, now or when there is output."""
         if not self._command or self._nursery is None:
-            request.reply(error(Code.REFUSED, "this peer does not show its disk"))
+            call.reply(error(Code.REFUSED, "this peer does not show its disk"))
             return
         try:
-            what, argument = array(request.args, 2)
-            match what:
-                case "open":
-                    self._open(request, self._nursery, _words(argument))
-                case "more":
-                    self._found(argument).ask.send_nowait(request)
-                case "close":
-                    self._found(argument).scope.cancel()
-                    request.reply([int(Code.OK), True])
-                case _:
-                    raise CodecError(f"a view takes open, more or close, not {what!r:.40}")
+            what, argument = call.args
+            if what == "open":
+                self._open(call, self._nursery, argument)
+            elif what == "more":
+                self._found(argument).ask.send_nowait(call)
+            else:
+                self._found(argument).scope.cancel()
+                call.reply([int(Code.OK), True])
         except CodecError as problem:
-            request.reply(bad_request(problem))
+            call.reply(bad_request(problem))
         except (trio.WouldBlock, trio.BrokenResourceError):
-            request.reply(error(Code.REFUSED, "another request for this view is waiting, or the view has just ended"))
+            call.reply(error(Code.REFUSED, "another request for this view is waiting, or the view has just ended"))
 
-    def _open(self, request: Request, nursery: trio.Nursery, words: list[str]) -> None:
+    def _open(self, call: Call, nursery: trio.Nursery, words: list[str]) -> None:
         if len(self._views) >= VIEWS_MAX:
-            request.reply(error(Code.REFUSED, f"{VIEWS_MAX} views are open already"))
+            call.reply(error(Code.REFUSED, f"{VIEWS_MAX} views are open already"))
             return
         number, self._next = self._next, self._next + 1
         view = self._views[number] = _View()
-        nursery.start_soon(self._show, number, view, words)
-        request.reply([int(Code.OK), number])
+        call.start(nursery, self._show, number, view, words)
+        call.reply([int(Code.OK), number])
 
-    def _found(self, number: Any) -> _View:
-        if type(number) is not int or number not in self._views:
-            raise CodecError(f"there is no view {number!r:.40}; it may have ended")
+    def _found(self, number: int) -> _View:
+        if number not in self._views:
+            raise CodecError(f"there is no view {number}; it may have ended")
         return self._views[number]
 
     # --- one view ------------------------------------------------------------------------------------------------
@@ -121,8 +121,11 @@ class DiskViews:
                 await self._answer(view, words)
         finally:
             del self._views[number]
+            left = [] if view.taken is None or view.taken.answered else [view.taken]
             with suppress(trio.WouldBlock):  # a request that arrived while the view ended
-                view.asked.receive_nowait().reply(error(Code.REFUSED, f"view {number} has ended"))
+                left.append(view.asked.receive_nowait())
+            for call in left:
+                call.reply(error(Code.REFUSED, f"view {number} has ended"))
             view.asked.close()
 
     async def _answer(self, view: _View, words: list[str]) -> None:
@@ -133,26 +136,17 @@ class DiskViews:
             )
         except OSError as problem:
             with trio.move_on_after(IDLE_S):
-                (await view.asked.receive()).reply(error(Code.REFUSED, f"cannot start the command: {problem.strerror}"))
+                (await view.take()).reply(error(Code.REFUSED, f"cannot start the command: {problem.strerror}"))
             return
         assert process.stdout is not None and process.stderr is not None
         try:
             async with trio.open_nursery() as nursery:
                 said = bytearray()
                 nursery.start_soon(_listen, process.stderr, said)
-                await _pages(process, view.asked, said)
+                await _pages(process, view, said)
                 nursery.cancel_scope.cancel()
         finally:
             await _end(process)
-
-
-def _words(value: Any) -> list[str]:
-    words = array(value)
-    if not all(type(word) is str and "\0" not in word for word in words):
-        raise CodecError("the words of a view must be strings")
-    if not words or sum(len(word.encode("utf-8", "replace")) for word in words) > WORDS_MAX_BYTES:
-        raise CodecError(f"a view needs 1 or more words, with at most {WORDS_MAX_BYTES} bytes together")
-    return words
 
 
 async def _listen(stream: trio.abc.ReceiveStream, said: bytearray) -> None:
@@ -162,25 +156,25 @@ async def _listen(stream: trio.abc.ReceiveStream, said: bytearray) -> None:
         del said[:-4096]
 
 
-async def _pages(process: trio.Process, asked: trio.MemoryReceiveChannel[Request], said: bytearray) -> None:
+async def _pages(process: trio.Process, view: _View, said: bytearray) -> None:
     """Answer requests until all output is sent, or until no request came for `IDLE_S`."""
     stdout = process.stdout
     assert isinstance(stdout, trio.lowlevel.FdStream)
     fcntl.fcntl(stdout.fileno(), fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     while True:
         with trio.move_on_after(IDLE_S) as idle:
-            request = await asked.receive()
+            call = await view.take()
         if idle.cancelled_caught:
             return
         page: bytes | bytearray | None = None
         with trio.move_on_after(WAIT_S):
             page = await stdout.receive_some(PAGE_BYTES)
         if page is None or page:
-            request.reply([int(Code.OK), bytes(page or b""), None, ""])
+            call.reply([int(Code.OK), bytes(page or b""), None, ""])
             continue
         code = await process.wait()
         lines = said.decode("utf-8", "replace").strip().splitlines()
-        request.reply([int(Code.OK), b"", code, lines[-1] if lines else ""])
+        call.reply([int(Code.OK), b"", code, lines[-1] if lines else ""])
         return
 
 

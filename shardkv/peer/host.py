@@ -6,7 +6,7 @@ the host opens a port.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from random import SystemRandom
 from typing import Protocol
 
@@ -15,25 +15,25 @@ import trio
 from shardkv.errors import leaves
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
+from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.address_report import AddressReport
-from shardkv.peer.admin import Admin, refuse_unknown
+from shardkv.peer.admin import Admin
+from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
 from shardkv.peer.disk import watch_disk
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.metrics import MetricsServer
 from shardkv.peer.open_files import REDIS_CONNECTIONS, allow_files
 from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Event, Replica, wall_ms
-from shardkv.peer.server import Gate, GroupServer
+from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.shard_views import ShardViews
 from shardkv.peer.standing import OwnPast, Standing, refuse_if_retired
 from shardkv.peer.status import HostStatus
 from shardkv.peer.tokens import TokenWatch
-from shardkv.protocol import NEEDS
 from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Access, Role, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
-from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
 
@@ -41,11 +41,8 @@ from shardkv.store.engine import CorruptRecord, ReadTxn
 class Service(Protocol):
     """Something that runs on a peer beside its group. On the peers of group 0 this is the controller."""
 
-    needs: Mapping[int, Role]
-    """The roles that callers need for its methods. They may also replace some of `protocol.NEEDS`."""
-
-    def on_request(self, request: Request) -> bool:
-        """Take a request that is neither for the group nor about the peer. False if the method is unknown."""
+    def on_request(self, call: Call) -> None:
+        """Take a call of the controllers."""
         ...
 
     def past(self, view: ReadTxn) -> OwnPast:
@@ -60,15 +57,18 @@ class Service(Protocol):
 MakeService = Callable[[Replica, GroupServer], Service]
 
 
-async def host(replica: Replica, stop: trio.Event, make_service: MakeService | None = None) -> None:
+async def host(
+    replica: Replica, stop: trio.Event, make_service: MakeService | None = None, methods: Methods = METHODS
+) -> None:
     """Run a replica until `stop` is set, then hand over leadership, write everything to the disk, and close it.
 
-    Returns early if the replica sets its `damage` or `shrink`. Raises `CannotListen` if a port cannot be opened.
+    `methods` has the rows of all calls, with those of the service. Returns early if the replica sets its `damage` or
+    `shrink`. Raises `CannotListen` if a port cannot be opened.
     """
     try:
         with replica.scope:
             async with replica.rpc, trio.open_nursery() as tasks:
-                await _Host(replica, stop, tasks, make_service).run()
+                await _Host(replica, stop, tasks, make_service, methods).run()
     except* CorruptRecord as found:
         if not replica.start_over(str(leaves(found)[0])):
             raise
@@ -97,7 +97,12 @@ class _Host:
     """Everything around a replica."""
 
     def __init__(
-        self, replica: Replica, stop: trio.Event, tasks: trio.Nursery, make_service: MakeService | None
+        self,
+        replica: Replica,
+        stop: trio.Event,
+        tasks: trio.Nursery,
+        make_service: MakeService | None,
+        methods: Methods,
     ) -> None:
         settings = replica.settings
         self._replica = replica
@@ -113,22 +118,29 @@ class _Host:
         self._free_bytes: int | None = None
         self._admin = Admin(replica, lambda: self._port.status(), self._status, self._views, stop, tasks)
         self._server = GroupServer(
-            replica.node, replica.machine, replica.address_of, self._not_for_the_group, _authors_of(settings)
+            replica.node,
+            replica.machine,
+            replica.address_of,
+            self._not_for_the_group,
+            _authors_of(settings),
+            methods=methods,
+            log=replica.failed,
         )
+        about_peer = {method: row for method, row in METHODS.items() if row.way is Way.PEER}
+        without_group = Checker(self._not_for_the_group, about_peer, replica.failed)
         self._shards = None
         if isinstance(replica, RaftReplica) and settings.gid:
             self._shards = ShardViews(replica.node, replica.machine, self._server.not_leader)
         self._service = None if make_service is None else make_service(replica, self._server)
-        needs = {**NEEDS, **({} if self._service is None else self._service.needs)}
         self._port: TcpServer = TcpServer(
             settings.cluster,
             settings.gid,
             settings.peer,
-            replica.at_once(Gate(self._server.on_requests, needs)),
+            replica.at_once(Gate(self._server.on_requests, methods)),
             replica.envelopes,
             replica.incarnation_of,
             replica.trouble,
-            about_peer=replica.at_once(Gate(self._admin.on_requests, NEEDS)),
+            about_peer=replica.at_once(Gate(without_group.on_requests, METHODS)),
             access=self._access,
             certificate=settings.certificate,
             encrypt=settings.encrypt,
@@ -149,7 +161,9 @@ class _Host:
             tasks.start_soon(self._tokens.run, replica.trouble)
         if settings.metrics is not None:
             await self._listen(
-                "metrics", MetricsServer(self._admin.brief_status, self._records).serve, settings.metrics
+                "metrics",
+                MetricsServer(self._admin.brief_status, self._records, replica.failed).serve,
+                settings.metrics,
             )
         address = await self._listen("listen", self._port.serve, settings.listen)
         if settings.redis is not None:
@@ -184,13 +198,14 @@ class _Host:
             raise CannotListen(f"cannot listen on {address_text(address)}: {why} (the setting `{setting}`)") from error
         return bound
 
-    def _not_for_the_group(self, request: Request) -> None:
-        if self._shards is not None and self._shards.on_request(request, self._tasks):
-            return
-        if not self._admin.on_request(request) and not (
-            self._service is not None and self._service.on_request(request)
-        ):
-            refuse_unknown(request)
+    def _not_for_the_group(self, call: Call) -> None:
+        way = call.row.way
+        if way is Way.BACKUP and self._shards is not None:
+            self._shards.on_request(call, self._tasks)
+        elif way in (Way.CONTROL, Way.CHANGE) and self._service is not None:
+            self._service.on_request(call)
+        elif not self._admin.on_request(call):
+            refuse_unknown(call)
 
     def _records(self, shards: slice) -> list[ShardRecord]:
         with self._replica.reading() as txn:

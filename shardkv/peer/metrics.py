@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from shardkv.failures import Log, contain
 from shardkv.machine.shards import ShardRecord
 from shardkv.peer.status import BriefStatus, Follower, Member, Problem, failures_survived
 
@@ -136,11 +137,14 @@ def reason_against(status: BriefStatus) -> str:
 
 
 class MetricsServer:
-    """Answers monitors. `records` gives the records of some shards."""
+    """Answers monitors. `records` gives the records of some shards. For `log` see `shardkv.failures.contain`."""
 
-    def __init__(self, status: Callable[[], BriefStatus], records: Callable[[slice], list[ShardRecord]]) -> None:
+    def __init__(
+        self, status: Callable[[], BriefStatus], records: Callable[[slice], list[ShardRecord]], log: Log | None = None
+    ) -> None:
         self._status = status
         self._records = records
+        self._log = log
         self._callers: dict[trio.CancelScope, None] = {}
 
     async def serve(
@@ -152,7 +156,7 @@ class MetricsServer:
         await trio.serve_listeners(self._answer, listeners)
 
     async def _answer(self, stream: trio.SocketStream) -> None:
-        with trio.move_on_after(REQUEST_S) as scope, suppress(trio.BrokenResourceError):
+        with trio.move_on_after(REQUEST_S) as scope:
             self._callers[scope] = None
             if len(self._callers) > CALLERS_MAX:
                 oldest = next(iter(self._callers))  # who says nothing must not keep others out
@@ -162,6 +166,10 @@ class MetricsServer:
                 head = await _head(stream)
                 if request := request_line(head):
                     await stream.send_all(await self._reply(*request, format_asked(head)))
+            except trio.BrokenResourceError:
+                pass
+            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+                contain(problem, "metrics", self._log)
             finally:
                 self._callers.pop(scope, None)
         await trio.aclose_forcefully(stream)

@@ -25,13 +25,15 @@ import trio
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import AddressBook
+from shardkv.peer.calls import Call
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import ReplicaStatus
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import ReplicatedStateMachine
-from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink
+from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_link import Troubles
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.types import OPERATIONS_LEVEL
 from shardkv.store.engine import CorruptRecord, ReadTxn
@@ -100,10 +102,15 @@ class Replica(ABC):
         """What is wrong with state/, if the replica has ended for that. The next one starts with an empty state/."""
         self.shrink = trio.Event()
         """Set to end this replica normally. The next one shrinks the files when it opens them."""
+        self._failures = Troubles(self.trouble)
 
     def trouble(self, text: str) -> None:
         """Report that something is wrong. The peer keeps running."""
         self.on_event({"event": "trouble", "text": text})
+
+    def failed(self, text: str, error: BaseException) -> None:
+        """Report that a request has failed (`shardkv.failures.Log`), but not each time that it is sent again."""
+        self._failures(text)
 
     def fatal(self, error: BaseException) -> None:
         """The disk has failed. End the process, unless a new replica can repair this."""
@@ -165,7 +172,7 @@ class Replica(ABC):
         """Begin to hand over leadership. Returns whether it does."""
         return False
 
-    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+    def on_request(self, call: Call, tasks: trio.Nursery) -> bool:
         """Answer a call about the members or the level of the group. False if the method is unknown."""
         return False
 

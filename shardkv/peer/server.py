@@ -2,7 +2,7 @@
 
 A write is proposed, and answered when it is applied. A read waits until the leader has confirmed that it still leads,
 and then reads the state. If it finds a key whose time has come, it waits for an EXPIRE and reads again. READ_SHARD and
-STATUS can be answered by any peer.
+STATUS can be answered by any peer. `shardkv.methods` says which call is served how.
 
 **The rule**: nothing here blocks or starts a task. Each reply is sent as soon as it is known.
 """
@@ -10,25 +10,25 @@ STATUS can be answered by any peer.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import trio
 
+from shardkv.failures import Log
 from shardkv.machine.kv_machine import DUE, VersionedMachine
 from shardkv.machine.watches import Waiting, Watch, Watchers
+from shardkv.methods import METHODS, Methods, Way
+from shardkv.peer.calls import Call, Checker, refuse_unknown
 from shardkv.protocol import (
-    COMMAND_BYTES_MAX,
-    MAX_PAGE_ROWS,
     WATCH_S,
     Code,
     Expire,
     Method,
-    bad_request,
     encode_command,
     error,
 )
 from shardkv.raftlog.authors import ANYBODY, own
-from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
@@ -36,84 +36,41 @@ from shardkv.raftlog.machine import (
     OperationOutcome,
     ReplicatedStateMachine,
     Unknown,
-    operation_of,
 )
-from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.types import Shortage
 from shardkv.replies import code_in, quiet_position_in
 from shardkv.store.failpoints import failpoint
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
-WRITES = frozenset((Method.WRITE, Method.MOVE))
-LEADER_READS = frozenset(
-    (Method.GET, Method.GET_MANY, Method.SCAN, Method.TTL, Method.EXPIRY, Method.TICK, Method.CHANGES)
-)
-ANYWHERE_READS = frozenset((Method.READ_SHARD, Method.STATUS))
-
-_READS = LEADER_READS | ANYWHERE_READS | {Method.WATCH}
-
-ARGUMENT_BYTES = 1 << 10
-"""No argument of a read is longer."""
-
 # Python 3.11 takes long to find the member of an enum.
-_GET, _WATCH, _WRITE, _MOVE = Method.GET, Method.WATCH, Method.WRITE, Method.MOVE
-_ADMIN = Role.ADMIN
+_GET, _WRITE, _MOVE = Method.GET, Method.WRITE, Method.MOVE
+_READS, _READS_ANYWHERE, _WRITES, _WATCHES = Way.READ, Way.READ_ANYWHERE, Way.WRITE, Way.WATCH
 
 _EXPIRE = own(encode_command(Expire()))
-
-Extra = Callable[[Request], None]
-
-
-def _may_wait(args: list[Any]) -> bool:
-    """Whether the arguments of a read are a few numbers and short bytes, or one list of keys. The machine checks them only
-    when the read is made. Other arguments could wait until then, and take 70 times their size in memory."""
-    if len(args) == 1 and type(keys := args[0]) is list:
-        return len(keys) <= MAX_PAGE_ROWS and all(type(key) is bytes and len(key) <= ARGUMENT_BYTES for key in keys)
-    for arg in args:
-        if not (len(arg) <= ARGUMENT_BYTES if type(arg) is bytes else arg is None or isinstance(arg, int)):
-            return False
-    return len(args) <= 5
-
-
-class Gate:
-    """Passes on the requests that the sender's token allows, and refuses the others. `needs` has the role that each
-    method needs; all other methods need ADMIN."""
-
-    def __init__(self, sink: RequestSink, needs: Mapping[int, Role]) -> None:
-        self._sink = sink
-        self._needs = needs
-
-    def __call__(self, requests: Sequence[Request]) -> None:
-        """See `RequestSink`. All requests of a batch are from the same caller."""
-        role = requests[0].role
-        if role < Role.PEER:
-            requests = [request for request in requests if self._lets_in(request, role)]
-        if requests:
-            self._sink(requests)
-
-    def _lets_in(self, request: Request, role: Role) -> bool:
-        needed = self._needs.get(request.method, _ADMIN)
-        if role < needed:
-            why = f"this call needs the role {needed.name.lower()}, and the token gives {role.name.lower()}"
-            request.reply(error(Code.DENIED, why))
-        return role >= needed
 
 
 class GroupServer:
     """Handles the requests of one peer. `address_of` returns the address of a peer, for hints. `extra` takes the
     methods that are not for the group: the calls about the peer, and those of the controllers. `authors` has the word that
-    the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if nobody proves a token."""
+    the log gets instead of a token's id (`shardkv.raftlog.authors`); it is None if nobody proves a token. For `log` see
+    `shardkv.failures.contain`."""
 
     def __init__(
         self,
         group: ReplicatedStateMachine,
         machine: VersionedMachine,
         address_of: Callable[[int], str | None],
-        extra: Extra | None = None,
+        extra: Callable[[Call], None] = refuse_unknown,
         authors: Mapping[bytes, bytes] | None = None,
+        *,
+        methods: Methods = METHODS,
+        log: Log | None = None,
     ) -> None:
+        self._checker = Checker(self._serve, methods, log)
+        self._now_ms = 0
+        """When the present batch came; 0 until a read has needed it."""
         self._authors = authors
         self.group = group
         self.machine = machine
@@ -121,129 +78,123 @@ class GroupServer:
         self.extra = extra
         self.watchers = machine.watchers = Watchers(group)
         """The requests that wait for a change. Run `watchers.run` beside the server."""
-        self._after_expiry: list[tuple[Request, Callable[[], None]]] = []
+        self._after_expiry: list[tuple[Call, Callable[[Call], None]]] = []
         """The reads that wait for the EXPIRE under way, and how each is made again."""
 
     def on_requests(self, requests: Sequence[Request]) -> None:
         """Handle a batch in order. See `RequestSink`."""
-        now_ms = 0
-        for request in requests:
-            method = request.method
-            if method in WRITES:
-                self._write(request)
-            elif method in _READS:
-                if not _may_wait(request.args):
-                    request.reply(
-                        error(Code.BAD_REQUEST, "the arguments of this read have a wrong type, or are too long")
-                    )
-                elif method == _WATCH:
-                    self._watch(request)
-                else:
-                    now_ms = now_ms or self.group.time_ms()
-                    self._read(request, now_ms)
-            elif self.extra is not None:
-                self.extra(request)
-            else:
-                request.reply(error(Code.BAD_REQUEST, f"unknown method {method!r:.40}"))
+        self._now_ms = 0
+        self._checker.on_requests(requests)
 
-    def _read(self, request: Request, now_ms: int) -> None:
+    def _serve(self, call: Call) -> None:
+        way = call.row.way
+        if way is _WRITES:
+            self._write(call)
+        elif way is _READS or way is _READS_ANYWHERE:
+            self._now_ms = self._now_ms or self.group.time_ms()
+            self._read(call, self._now_ms)
+        elif way is _WATCHES:
+            self._watch(call)
+        else:
+            self.extra(call)
+
+    def _read(self, call: Call, now_ms: int) -> None:
         """`now_ms` is when it came. It does not wait for keys that expire later, or a scan might never end."""
 
         def answer(found: Any) -> None:
             if found is DUE:
-                self._expire_first(request, lambda: self._read(request, min(now_ms, self.group.time_ms())))
+                self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
             else:
-                request.reply(found if type(found) is list else self._not_read(found))
+                call.reply(found if type(found) is list else self._not_read(found))
 
-        method, args = request.method, request.args
-        self.group.when_readable(
-            lambda view: self.machine.read(view, method, args, now_ms),
+        call.read(
+            self.group,
+            lambda view: self.machine.read(view, call.method, call.args, now_ms),
             answer,
-            early=method == _GET,
-            anywhere=method in ANYWHERE_READS,
-            caller=request,
+            early=call.method == _GET,
+            anywhere=call.row.way is _READS_ANYWHERE,
+            caller=call.request,
         )
 
-    def _expire_first(self, request: Request, again: Callable[[], None]) -> None:
+    def _expire_first(self, call: Call, again: Callable[[Call], None]) -> None:
         """Let the keys expire whose time has come, then call `again`. All reads that wait share one entry."""
-        self._after_expiry.append((request, again))
+        self._after_expiry.append((call, again))
         if len(self._after_expiry) == 1:
             self.group.submit(_EXPIRE, self._expired)
 
     def _expired(self, outcome: OperationOutcome) -> None:
-        waiting, self._after_expiry = self._after_expiry, []
-        for request, again in waiting:
-            if isinstance(outcome, Applied):
-                again()
-            else:
-                request.reply(self._not_read(outcome) if isinstance(outcome, Unknown) else self.encode(outcome))
+        def refuse(call: Call) -> None:
+            call.reply(self._not_read(outcome) if isinstance(outcome, Unknown) else self.encode(outcome))
 
-    def _watch(self, request: Request, position: int | None = None, until: float = 0.0, came_ms: int = 0) -> None:
+        waiting, self._after_expiry = self._after_expiry, []
+        for call, again in waiting:
+            call.run(again if isinstance(outcome, Applied) else refuse, call)
+
+    def _watch(self, call: Call, position: int | None = None, until: float = 0.0, came_ms: int = 0) -> None:
         """Answer a WATCH if a key has changed; otherwise let it wait. `position` is where it has waited already, and
         `until` how long it may. Then this peer's own state is enough, because everything in it is committed.
         `came_ms` is when it came, if it has waited for an EXPIRE."""
         now_ms = min(came_ms, self.group.time_ms()) if came_ms else self.group.time_ms()
-        args: list[Any] = request.args if position is None else [*request.args[:3], position]
+        args: list[Any] = call.args if position is None else [*call.args[:3], position]
 
         def answer(found: Any) -> None:
             if found is DUE:
-                self._expire_first(request, lambda: self._watch(request, position, until, now_ms))
+                self._expire_first(call, lambda _: self._watch(call, position, until, now_ms))
             elif type(found) is not list:
-                request.reply(self._not_read(found))
-            elif code_in(found) is Code.WRONG_GROUP and args[3] != request.args[3]:
-                request.reply([int(Code.OK), args[3], []])  # the next group knows no earlier position
+                call.reply(self._not_read(found))
+            elif code_in(found) is Code.WRONG_GROUP and args[3] != call.args[3]:
+                call.reply([int(Code.OK), args[3], []])  # the next group knows no earlier position
             elif args[3] is None or (quiet := quiet_position_in(found)) is None:
-                request.reply(found)
+                call.reply(found)
             else:
-                shard, prefix, exact, _ = args
-                seen = quiet
-                end = until or trio.current_time() + WATCH_S
+                self._wait(call, quiet, until or trio.current_time() + WATCH_S)
 
-                def again(reached: int) -> None:
-                    request.rest(resting=False)
-                    self._watch(request, max(seen, reached), end)
-
-                def over(reached: int) -> None:
-                    request.rest(resting=False)
-                    reached = max(seen, reached)
-                    if self.group.is_leader() or reached != request.args[3]:
-                        request.reply([int(Code.OK), reached, []])
-                    else:
-                        request.reply(self.not_leader(self.group.leader()))
-
-                if self.watchers.add(Watch(shard, prefix, exact), Waiting(request.token, end, again, over), seen):
-                    request.rest(resting=True)
-                else:
-                    request.reply(error(Code.LATER))
-
-        self.group.when_readable(
+        call.read(
+            self.group,
             lambda view: self.machine.read(view, Method.WATCH, args, now_ms),
             answer,
             anywhere=position is not None,
-            caller=request,
+            caller=call.request,
         )
+
+    def _wait(self, call: Call, seen: int, end: float) -> None:
+        """Let a WATCH wait until `end`. None of its keys has changed up to the position `seen`."""
+        shard, prefix, exact, after = call.args
+
+        def again(reached: int) -> None:
+            call.rest(resting=False)
+            self._watch(call, max(seen, reached), end)
+
+        def over(reached: int) -> None:
+            reached = max(seen, reached)
+            if self.group.is_leader() or reached != after:
+                call.reply([int(Code.OK), reached, []])
+            else:
+                call.reply(self.not_leader(self.group.leader()))
+
+        waiting = Waiting(call.request.token, end, partial(call.run, again), partial(call.run, over))
+        if self.watchers.add(Watch(shard, prefix, exact), waiting, seen):
+            call.rest(resting=True)
+        else:
+            call.reply(error(Code.LATER))
 
     def _not_read(self, found: NotLeader | Unknown) -> list[Any]:
         """The reply if nothing was read: the client may ask any peer again."""
         return self.not_leader(found.leader if isinstance(found, NotLeader) else None)
 
-    def _write(self, request: Request) -> None:
-        try:
-            operation = operation_of(request.args)
-            if len(operation.command) > COMMAND_BYTES_MAX:
-                raise CodecError(f"a command of {len(operation.command)} bytes; at most {COMMAND_BYTES_MAX}")
-            if request.method == _WRITE and self.machine.moves_shards(operation.command):
-                raise CodecError("a command that moves shards is sent as MOVE")
-        except CodecError as problem:
-            request.reply(bad_request(problem))
+    def _write(self, call: Call) -> None:
+        operation = call.args[0]
+        if call.method == _WRITE and self.machine.moves_shards(operation.command):
+            call.reply(error(Code.BAD_REQUEST, "a command that moves shards is sent as MOVE"))
             return
 
         def reply(outcome: OperationOutcome) -> None:
             REPLY.reach()
-            request.reply(self.encode(outcome))
+            call.reply(self.encode(outcome))
 
+        request = call.request
         operation.token = ANYBODY if self._authors is None else self._authors.get(request.token, request.token)
-        self.group.submit(operation, reply, idempotent=request.method == _MOVE)
+        self.group.submit(operation, partial(call.run, reply), idempotent=call.method == _MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:
         """The reply for the outcome of a write."""

@@ -21,24 +21,20 @@ from shardkv.machine import versioned
 from shardkv.machine.group_machine import entries_after, page_reply
 from shardkv.machine.kv_machine import VersionedMachine, wrong_group
 from shardkv.machine.shards import ShardRecord, State, scope_of
+from shardkv.peer.calls import Call
 from shardkv.protocol import (
     EMPTY_SUMMARY,
-    MAX_PAGE_BYTES,
     Code,
     Method,
     bad_request,
-    checked_int,
-    checked_position,
     error,
 )
-from shardkv.raftlog.codec import CodecError, array, shown
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import NotLeader
-from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node
 from shardkv.raftlog.storage import read_applied
 from shardkv.store.engine import ReadTxn
 
-TICKET_BYTES = 16
 IDLE_S = 15.0
 """A view ends after this time without a request."""
 AGE_S = 3600.0
@@ -78,33 +74,29 @@ class ShardViews:
         self._not_leader = not_leader
         self._views: dict[bytes, _View] = {}
 
-    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
-        """Answer the request, now or later. False if it is none of these calls."""
+    def on_request(self, call: Call, tasks: trio.Nursery) -> None:
+        """Answer BACKUP_OPEN or BACKUP_PAGE, now or later."""
+        if call.method == Method.BACKUP_PAGE:
+            self._page(call, *call.args)
+            return
+        shard, ticket = call.args
         try:
-            if request.method == Method.BACKUP_OPEN:
-                shard, ticket = array(request.args, 2)
-                shard = self._machine.checked_shard(self._node.view, shard)
-                tasks.start_soon(self._open, request, shard, _ticket(ticket))
-            elif request.method == Method.BACKUP_PAGE:
-                self._page(request)
-            else:
-                return False
+            call.start(tasks, self._open, call, self._machine.checked_shard(self._node.view, shard), ticket)
         except CodecError as problem:
-            request.reply(bad_request(problem))
-        return True
+            call.reply(bad_request(problem))
 
-    async def _open(self, request: Request, shard: int, ticket: bytes) -> None:
+    async def _open(self, call: Call, shard: int, ticket: bytes) -> None:
         refusal: list[Any] | None = error(Code.LATER)
         with trio.move_on_after(FLUSH_S):
             refusal = await self._prepare(shard)
         if refusal is not None:
-            request.reply(refusal)
+            call.reply(refusal)
         elif (view := self._views.get(ticket)) is not None:  # the request came twice
-            request.reply(self._head(view) if view.shard == shard else error(Code.BAD_REQUEST, "the ticket is in use"))
+            call.reply(self._head(view) if view.shard == shard else error(Code.BAD_REQUEST, "the ticket is in use"))
         elif len(self._views) >= VIEWS_MAX:
-            request.reply(error(Code.LATER))
+            call.reply(error(Code.LATER))
         else:
-            await self._show(request, shard, ticket)
+            await self._show(call, shard, ticket)
 
     async def _prepare(self, shard: int) -> list[Any] | None:
         """Wait until state/ has all writes that were acknowledged so far. Returns the reply if there will be no view."""
@@ -123,16 +115,16 @@ class ShardViews:
         await self._node.maintenance.all_flushed()
         return None if self._node.is_leader() else self._not_leader(self._node.leader())
 
-    async def _show(self, request: Request, shard: int, ticket: bytes) -> None:
+    async def _show(self, call: Call, shard: int, ticket: bytes) -> None:
         with self._node.rsm.live.read() as txn, trio.move_on_after(AGE_S) as scope:
             record = self._machine.record(txn, shard)
             if record.state is not State.SERVING:
-                request.reply(wrong_group(record))
+                call.reply(wrong_group(record))
                 return
             view = _View(shard, record, read_applied(txn)[0].index, txn, trio.current_time(), scope)
             self._views[ticket] = view
             try:
-                request.reply(self._head(view))
+                call.reply(self._head(view))
                 while trio.current_time() < view.used_at + IDLE_S and not self._node.no_space:
                     await trio.sleep(LOOK_S)
             finally:
@@ -143,14 +135,7 @@ class ShardViews:
         time_ms = max(record.time_ms, self._node.time_ms() + record.ahead_ms)
         return [int(Code.OK), view.index, record.rows, record.size, record.digest, record.changes, time_ms]
 
-    def _page(self, request: Request) -> None:
-        ticket, index, after, max_bytes = array(request.args, 4)
-        ticket = _ticket(ticket)
-        checked_int(index, 0, (1 << 63) - 1, "the index of a view")
-        max_bytes = min(checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page"), MAX_PAGE_BYTES)
-        if after is not None:
-            checked_position(after)
-
+    def _page(self, call: Call, ticket: bytes, index: int, after: bytes | None, max_bytes: int) -> None:
         def read(_: ReadTxn) -> list[Any]:
             view = self._views.get(ticket)
             if view is None or view.index != index:
@@ -162,12 +147,6 @@ class ShardViews:
             return [int(Code.OK), *rows_page(view.txn, scope_of(view.shard, view.record), after, max_bytes)]
 
         def answer(found: Any) -> None:
-            request.reply(found if type(found) is list else error(Code.GONE))
+            call.reply(found if type(found) is list else error(Code.GONE))
 
-        self._node.when_readable(read, answer, anywhere=True, caller=request)  # it takes turns with scans
-
-
-def _ticket(value: Any) -> bytes:
-    if type(value) is not bytes or len(value) != TICKET_BYTES:
-        raise CodecError(f"the ticket of a view is {TICKET_BYTES} bytes, not {shown(value)}")
-    return value
+        call.read(self._node, read, answer, anywhere=True, caller=call.request)  # it takes turns with scans

@@ -11,6 +11,7 @@ done together, as far as they are alike: reads of one kind, or writes in one sha
 **The rules**:
 
 * An unknown outcome is an error reply. The connection stays open, because clients send a command again when it breaks.
+* A bug fails the commands that it hits (`shardkv.failures`). If it is not known which those are, the connection is closed.
 * Every limit is checked before memory is used.
 """
 
@@ -32,6 +33,7 @@ import trio
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
 from shardkv.errors import KvError, Maybe
+from shardkv.failures import contain
 from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Put, Step, Transact, encode_command
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
@@ -152,6 +154,14 @@ def _all_reads(count: int, reply: Reply) -> Results | None:
 
 def _written(steps: Sequence[Step], command: Put | Transact, reply: Reply) -> Results:
     return [number_of(reply)] if isinstance(command, Put) else split(steps, outcome_of(command, reply))
+
+
+def _replies_in(reply: Reply, decode: Decoder, actions: Sequence[Action]) -> list[Any] | None:
+    """The replies to some actions, from that of the node. None if it has done nothing."""
+    if reply.code is Code.MAYBE:
+        return [error_of(Maybe(reason_of(reply)))] * len(actions)
+    found = decode(reply) if reply.code is Code.OK else [None] if reply.code is Code.NO_KEY else None
+    return None if found is None else answers(actions, found)
 
 
 class _Share:
@@ -313,12 +323,39 @@ class RedisServer:
         until = perf_counter() + TURN_S
         for connection, events in ready:
             if not connection.closed.is_set():
-                connection.on_events(events)
+                self._or_close(connection, connection.on_events, events)
             if perf_counter() >= until:
                 self._give()
                 await trio.lowlevel.checkpoint()
                 until = perf_counter() + TURN_S
         self._give()
+
+    def _failure(self, problem: Exception, *, may_write: bool) -> RedisError:
+        """Log a bug, and return the reply for it. Raises the error if it must end the peer."""
+        why = contain(problem, "Redis port", lambda text, _: self.troubles(text))
+        return error_of(Maybe(why)) if may_write else RedisError(f"ERR {why}")
+
+    def _close_for(self, connection: Connection, problem: Exception) -> None:
+        """After a bug that may have lost commands or replies. The client would take later replies for theirs."""
+        self._failure(problem, may_write=True)
+        connection.close()
+
+    def _or_close(self, connection: Connection, work: Callable[[Any], None], argument: Any) -> None:
+        try:
+            work(argument)
+        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            self._close_for(connection, problem)
+
+    def _start(self, connection: Connection, work: Callable[..., Awaitable[None]], *args: Any) -> None:
+        """As `_or_close`, in a task."""
+
+        async def task() -> None:
+            try:
+                await work(*args)
+            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+                self._close_for(connection, problem)
+
+        self._nursery.start_soon(task)
 
     def continue_soon(self, connection: Connection) -> None:
         """A connection has more commands to do. Not now, because this may be a turn of the node."""
@@ -327,7 +364,7 @@ class RedisServer:
 
     def wait_for_place(self, connection: Connection, scope: trio.CancelScope) -> None:
         """The beginning of a long command has come. The rest stays in the socket until there is a place for it."""
-        self._nursery.start_soon(connection.take_place, self._shares[connection.token].long_places, scope)
+        self._start(connection, connection.take_place, self._shares[connection.token].long_places, scope)
 
     def _give(self) -> None:
         """Pass the requests to this peer's node, as one batch."""
@@ -344,6 +381,10 @@ class RedisServer:
         except RedisError as error:
             # Its traceback has this frame. That cycle would keep the words until the garbage collector comes.
             reply, connection.broken = RedisError(*error.args), True
+        except Exception as problem:  # tidy: `contain` raises those that must end the peer
+            if connection.busy:  # it may have taken further commands, or begun them
+                raise
+            reply, connection.broken = self._failure(problem, may_write=False), True
         if not connection.busy:
             connection.reply(reply)
 
@@ -381,6 +422,7 @@ class RedisServer:
     def _act(self, connection: Connection, action: Action) -> None:
         actions = [in_database(action, connection.database)]
         if connection.reader.waiting:
+            connection.busy = True
             self._add_similar(connection, actions)
         self.ask(connection, actions)
 
@@ -388,7 +430,7 @@ class RedisServer:
         """Begin some actions of the same kind, which the client's role allows."""
         connection.busy = True
         if not self._ask_node(connection, actions):
-            self._nursery.start_soon(self._ask_client, connection, actions)
+            self._start(connection, self._ask_client, connection, actions)
 
     def _add_similar(self, connection: Connection, actions: list[Action]) -> None:
         """Take the next commands too, while they are of the same kind. Writes must be in one shard: two have no order."""
@@ -429,18 +471,18 @@ class RedisServer:
         method, args, decode = request
 
         def answered(body: Any) -> None:
-            reply = decode_reply(body, OK_FIELDS.get(method, 1))
-            found = decode(reply) if reply.code is Code.OK else [None] if reply.code is Code.NO_KEY else None
-            if found is not None:
-                self._answer(connection, actions, answers(actions, found))
-            elif reply.code is Code.MAYBE:
-                self._answer(connection, actions, [error_of(Maybe(reason_of(reply)))] * len(actions))
+            try:
+                replies = _replies_in(decode_reply(body, OK_FIELDS.get(method, 1)), decode, actions)
+            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+                replies = [self._failure(problem, may_write=not actions[0].read)] * len(actions)
+            if replies is not None:
+                self._answer(connection, actions, replies)
             elif not connection.closed.is_set():  # nothing was done: another peer leads, or a command is wrong
-                self._nursery.start_soon(self._ask_client, connection, actions)
+                self._start(connection, self._ask_client, connection, actions)
             else:
                 connection.finish([])
 
-        self._asked.append(_Request(method, args, connection.token, answered))
+        self._asked.append(_Request(method, args, connection.token, partial(self._or_close, connection, answered)))
         return True
 
     def _request(
@@ -467,7 +509,7 @@ class RedisServer:
     def _answer(self, connection: Connection, actions: Sequence[Action], replies: list[Any]) -> None:
         """Finish actions that did not wait for room. If there is none, a large read is dropped, and done again later."""
         if actions[0].read and self.unread.full(connection.token) and len(encode(replies, 2)) > RECEIVE_BYTES:
-            self._nursery.start_soon(partial(self._ask_client, connection, actions, large=True))
+            self._start(connection, partial(self._ask_client, connection, actions, large=True))
         else:
             _finish_actions(connection, actions, replies)
 
@@ -485,6 +527,8 @@ class RedisServer:
             replies = [RedisError(*error.args)] * len(actions)  # see `begin`
             if isinstance(error, ReplyTooLarge) and len(actions) > 1:
                 connection.one_by_one, replies = list(actions), []
+        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            replies = [self._failure(problem, may_write=not actions[0].read)] * len(actions)
         if large:
             _finish_actions(connection, actions, replies)
         else:
@@ -497,7 +541,7 @@ class RedisServer:
     def _call(self, connection: Connection, call: Callable[..., Awaitable[Any]], *args: Any) -> None:
         """Begin a command that needs several calls."""
         connection.busy = True
-        self._nursery.start_soon(self._finish, connection, call, args)
+        self._start(connection, self._finish, connection, call, args)
 
     async def _finish(self, connection: Connection, call: Callable[..., Awaitable[Any]], args: Sequence[Any]) -> None:
         try:
@@ -506,6 +550,8 @@ class RedisServer:
             reply = error_of(error)
         except RedisError as error:
             reply = RedisError(*error.args)  # see `begin`
+        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            reply = self._failure(problem, may_write=True)
         connection.finish([reply])
 
     # --- commands about the connection ---------------------------------------------------------------------------------

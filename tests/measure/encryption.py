@@ -21,8 +21,9 @@ from time import perf_counter, thread_time
 import trio
 
 import shardkv
-from shardkv.peer.server import Gate
-from shardkv.protocol import NEEDS, Method
+from shardkv.methods import METHODS
+from shardkv.peer.calls import Gate
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
@@ -106,7 +107,7 @@ async def bare_port(token: Token | None) -> tuple[float, float]:
             request.reply([0, VALUE, 1])
 
     access = None if token is None else Access({token.verifier: Role.READ})
-    server = TcpServer(bytes(16), 1, 0, answer if token is None else Gate(answer, NEEDS), access=access)
+    server = TcpServer(bytes(16), 1, 0, answer if token is None else Gate(answer, METHODS), access=access)
     times = []
     async with TcpRpcClient(token=token) as rpc, trio.open_nursery() as nursery:
         address = address_text(await nursery.start(server.serve, ("127.0.0.1", 0)))

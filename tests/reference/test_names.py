@@ -10,8 +10,8 @@ import click
 import pytest
 
 from shardkv.ctrler import api
-from shardkv.protocol import NEEDS, Code, Method, Tag
-from shardkv.raftlog.net.access import Role
+from shardkv.methods import METHODS
+from shardkv.protocol import Code, Method, Tag
 from shardkv.raftlog.net.frames import PROTOCOLS, Answer
 from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
@@ -174,7 +174,7 @@ def test_the_protocol_has_each_answer_code_command_and_method() -> None:
 
 
 def test_the_protocol_has_the_role_of_each_method() -> None:
-    tables = {"Calls of a shard group": NEEDS, "Calls about a peer": NEEDS, "Calls of the controllers": api.NEEDS}
-    for heading, needs in tables.items():
+    tables = {"Calls of a shard group": METHODS, "Calls about a peer": METHODS, "Calls of the controllers": api.METHODS}
+    for heading, methods in tables.items():
         for number, name, role, *_ in rows("protocol.md", heading):
-            assert role == needs.get(int(number), Role.ADMIN).name.lower(), name
+            assert role == methods[int(number)].role.name.lower(), name

@@ -16,8 +16,9 @@ from shardkv.client.router import Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.reasons import in_words
-from shardkv.peer.server import Gate
-from shardkv.protocol import NEEDS, Code, Method
+from shardkv.methods import METHODS
+from shardkv.peer.calls import Gate
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.base import Request, RequestSink
@@ -102,7 +103,7 @@ class Cluster:
 
     def _from_network(self, requests: Sequence[Request]) -> None:
         self.last_token = requests[0].token
-        Gate(self._serve, NEEDS)(requests)
+        Gate(self._serve, METHODS)(requests)
 
     def _serve(self, requests: Sequence[Request]) -> None:
         for request in requests:

@@ -38,6 +38,7 @@ from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.fuzz.targets import AT, READS, serving_machine
+from tests.shardkv.boxes import checked_read
 
 MIB = 1 << 20
 
@@ -72,8 +73,8 @@ def test_a_long_wrong_argument_is_refused_without_a_copy(method: Method, valid: 
     with engine.read() as txn:
         for at in range(len(valid)):
             args = [*valid[:at], "\0" * MIB, *valid[at + 1 :]]
-            assert machine.read(txn, method, args)[0] == Code.BAD_REQUEST
-            assert peak_bytes(partial(machine.read, txn, method, args)) < MIB
+            assert checked_read(machine, txn, method, args)[0] == Code.BAD_REQUEST
+            assert peak_bytes(partial(checked_read, machine, txn, method, args)) < MIB
 
 
 def asking(method: Method, args: list[object], replies: list[Any]) -> Any:

@@ -89,7 +89,7 @@ async def starts_of(folder: Path, happens: Callable[[RaftReplica], Any]) -> int:
 
     class Meanwhile:
         def __init__(self, replica: RaftReplica, server: Any) -> None:
-            self.replica, self.needs = replica, {}
+            self.replica = replica
 
         async def run(self) -> None:
             if len(replicas) == 1:

@@ -14,7 +14,9 @@ import pytest
 import trio
 import trio.testing
 
+from shardkv.methods import METHODS
 from shardkv.peer import disk_views
+from shardkv.peer.calls import Checker
 from shardkv.peer.disk_views import PAGE_BYTES, VIEWS_MAX, DiskViews
 from shardkv.protocol import Code, Method
 
@@ -46,7 +48,7 @@ async def viewing(script: str, directory: Path) -> AsyncIterator[DiskViews]:
 
 async def ask(found: DiskViews, *args: Any) -> Any:
     request = Asked(list(args))
-    found.on_request(request)
+    Checker(found.on_request, METHODS).on_requests([request])
     with trio.fail_after(30):
         await request.answered.wait()
     return request.body

@@ -1,0 +1,61 @@
+"""Which errors fail only one request, and which end the peer.
+
+A bug in the code that decodes or answers a request must not end the peer: the client would send the same request to the
+next leader, and end that one too. But after an error of Raft, of `apply` or of the store, the peer's state may be half
+changed, and it must not go on.
+
+**The rule**: an error ends the peer if it is a `StoreError`, or has come out of the code of Raft or of the store. Its type
+does not say that, for an `IndexError` may come from anywhere; its traceback does. Only Raft's code calls `apply`. Whatever a
+server hands to Raft to be called later must catch its own errors, or they would come out of Raft's code too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from traceback import walk_tb
+
+from shardkv.errors import leaves
+from shardkv.store.errors import StoreError
+
+Log = Callable[[str, BaseException], None]
+"""Tells the operator that a request has failed, with one line and the error."""
+
+FAILED = "a bug has failed a request"
+"""How that line begins."""
+PLACES = 3
+"""How many places of the traceback it names."""
+
+witnesses: list[Callable[[str], None]] = []
+"""The last of these gets each such line too. Tests add one."""
+
+_VITAL = ("shardkv.raftlog.", "shardkv.store.", "shardkv.peer.kvsrv.", "shardkv.peer.kvsrv_direct.")
+_STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
+"""These parts of `raftlog` only decode and send."""
+
+
+def _places(error: BaseException) -> list[tuple[str, int]]:
+    """The modules and lines that an error has come through, the innermost last."""
+    return [(frame.f_globals.get("__name__", ""), line) for frame, line in walk_tb(error.__traceback__)]
+
+
+def ends_the_peer(error: BaseException) -> bool:
+    """See the rule of this module."""
+    modules = (f"{module}." for module, _ in _places(error))
+    if isinstance(error, StoreError) or any(m.startswith(_VITAL) and not m.startswith(_STATELESS) for m in modules):
+        return True
+    return isinstance(error, BaseExceptionGroup) and any(map(ends_the_peer, error.exceptions))
+
+
+def contain(error: BaseException, what: str, log: Log | None) -> str:
+    """Log an error that was caught while `what` was answered, and return the reason for the reply. Raises the error again if
+    it must end the peer. Without a `log` every error does, so that a simulation fails."""
+    if log is None or ends_the_peer(error):
+        raise error
+    first = leaves(error)[0]
+    # The error's own text is left out: it may have a value or a token in it.
+    places = " < ".join(f"{module}:{line}" for module, line in reversed(_places(first)[-PLACES:]))
+    text = f"{FAILED} ({what}): {type(first).__name__} at {places}"
+    log(text, error)
+    if witnesses:
+        witnesses[-1](text)
+    return f"the server has a bug ({type(first).__name__}); its log says where"

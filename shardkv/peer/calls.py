@@ -1,0 +1,153 @@
+"""How a request becomes a call: `Gate` looks at the sender's role, and `Checker` at the arguments, each by the method's row
+(`shardkv.methods`). Whoever answers gets a `Call`, never the request.
+
+**The rule**: all work for a call is done through it: at once by the `Checker`, in a callback by `Call.run`, in a task by
+`Call.start`. So an error fails this call and nothing else (`shardkv.failures`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+import trio
+
+from shardkv.errors import Refused
+from shardkv.failures import Log, contain
+from shardkv.methods import Methods, Row
+from shardkv.protocol import Code, bad_request, error
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.store.engine import ReadTxn
+
+
+class Gate:
+    """Passes on the requests that the sender's token allows, and refuses the others. A method without a row needs ADMIN."""
+
+    def __init__(self, sink: RequestSink, methods: Methods) -> None:
+        self._sink = sink
+        self._needs = {method: row.role for method, row in methods.items()}
+
+    def __call__(self, requests: Sequence[Request]) -> None:
+        """See `RequestSink`. All requests of a batch are from the same caller."""
+        role = requests[0].role
+        if role < Role.PEER:
+            requests = [request for request in requests if self._lets_in(request, role)]
+        if requests:
+            self._sink(requests)
+
+    def _lets_in(self, request: Request, role: Role) -> bool:
+        needed = self._needs.get(request.method) or Role.ADMIN
+        if role < needed:
+            why = f"this call needs the role {needed.name.lower()}, and the token gives {role.name.lower()}"
+            request.reply(error(Code.DENIED, why))
+        return role >= needed
+
+
+class Call:
+    """A request that is being answered. `args` are what its row has made of the arguments."""
+
+    __slots__ = ("_log", "_resting", "answered", "args", "method", "request", "row")
+
+    def __init__(self, request: Request, row: Row, args: list[Any], log: Log | None) -> None:
+        self.request = request
+        self.method = request.method
+        self.row = row
+        self.args = args
+        self._log = log
+        self.answered = self._resting = False
+
+    def rest(self, *, resting: bool) -> None:
+        """See `Request.rest`. The reply ends it too."""
+        self._resting = resting
+        self.request.rest(resting=resting)
+
+    def reply(self, body: Any) -> None:
+        """See `Request.reply`."""
+        if self._resting:
+            self.rest(resting=False)
+        self.answered = True
+        self.request.reply(body)
+
+    def run(self, work: Callable[[Any], Any], argument: Any) -> Any:
+        """Return `work(argument)`. If that raises, the call fails. Nothing is done if it has its reply."""
+        if not self.answered:
+            try:
+                return work(argument)
+            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+                self.fail(problem)
+        return None
+
+    def start(self, tasks: trio.Nursery, work: Callable[..., Awaitable[None]], *args: Any) -> None:
+        """Run `work(*args)` in a task. If it raises, the call fails."""
+
+        async def task() -> None:
+            try:
+                await work(*args)
+            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+                self.fail(problem)
+
+        tasks.start_soon(task)
+
+    def read(
+        self,
+        group: ReplicatedStateMachine,
+        read: Callable[[ReadTxn], Any],
+        done: Callable[[Any], None],
+        *,
+        early: bool = False,
+        anywhere: bool = False,
+        caller: Caller | None = None,
+    ) -> None:
+        """`group.when_readable`. If `read` or `done` raises, the call fails."""
+        run = self.run
+        group.when_readable(partial(run, read), partial(run, done), early=early, anywhere=anywhere, caller=caller)
+
+    def failure(self, problem: BaseException) -> list[Any]:
+        """Log an error, and return the reply for it. Raises it if it must end the peer."""
+        why = contain(problem, f"method {self.method}", self._log)
+        return error(Code.REFUSED if self.row.only_reads else Code.MAYBE, why)
+
+    def fail(self, problem: BaseException) -> None:
+        """Send the reply of `failure`, unless the call has one."""
+        body = self.failure(problem)
+        if not self.answered:
+            self.reply(body)
+
+
+def refuse_unknown(request: Request | Call) -> None:
+    """Refuse a method that this peer does not have."""
+    request.reply(error(Code.BAD_REQUEST, f"unknown method {request.method!r:.40}"))
+
+
+class Checker:
+    """Gives `serve` the calls whose arguments are right, and refuses the others. For `log` see `shardkv.failures.contain`."""
+
+    def __init__(self, serve: Callable[[Call], None], methods: Methods, log: Log | None = None) -> None:
+        self._serve = serve
+        self.methods = methods
+        self._log = log
+
+    def on_requests(self, requests: Sequence[Request]) -> None:
+        """Handle a batch in order. See `RequestSink`."""
+        for request in requests:
+            row = self.methods.get(request.method)
+            if row is None:
+                refuse_unknown(request)
+                continue
+            try:
+                args = row.arguments(request.args)
+            except Exception as problem:  # noqa: BLE001  # tidy: a check may have a bug too
+                request.reply(self._refusal(request, problem))
+                continue
+            call = Call(request, row, args, self._log)
+            call.run(self._serve, call)
+
+    def _refusal(self, request: Request, problem: Exception) -> list[Any]:
+        if isinstance(problem, CodecError):
+            return bad_request(problem)
+        why = str(problem) if isinstance(problem, Refused) else contain(problem, f"method {request.method}", self._log)
+        return error(Code.REFUSED, why)
