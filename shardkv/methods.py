@@ -94,7 +94,7 @@ def each(*checks: Check) -> Arguments:
     """One argument for each check, and no more."""
     if len(checks) == 1:  # most reads, in half the time
         (only,) = checks
-        return lambda args: [only(array(args, 1)[0])]
+        return lambda args: [only(args[0] if len(args) == 1 else array(args, 1))]
     return lambda args: [check(value) for check, value in zip(checks, array(args, len(checks)), strict=True)]
 
 

@@ -2,7 +2,8 @@
 (`shardkv.methods`). Whoever answers gets a `Call`, never the request.
 
 **The rule**: all work for a call is done through it: at once by the `Checker`, in a callback by `Call.run`, in a task by
-`Call.start`. So an error fails this call and nothing else (`shardkv.failures`).
+`Call.start`. So an error fails this call and nothing else (`shardkv.failures`). Reads and writes spell `Call.run` out, to
+save time.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class Call:
         if not self.answered:
             try:
                 return work(argument)
-            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 self.fail(problem)
         return None
 
@@ -87,7 +88,7 @@ class Call:
         async def task() -> None:
             try:
                 await work(*args)
-            except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 self.fail(problem)
 
         tasks.start_soon(task)
@@ -98,13 +99,12 @@ class Call:
         read: Callable[[ReadTxn], Any],
         done: Callable[[Any], None],
         *,
-        early: bool = False,
         anywhere: bool = False,
         caller: Caller | None = None,
     ) -> None:
         """`group.when_readable`. If `read` or `done` raises, the call fails."""
         run = self.run
-        group.when_readable(partial(run, read), partial(run, done), early=early, anywhere=anywhere, caller=caller)
+        group.when_readable(partial(run, read), partial(run, done), anywhere=anywhere, caller=caller)
 
     def failure(self, problem: BaseException) -> list[Any]:
         """Log an error, and return the reply for it. Raises it if it must end the peer."""
@@ -144,7 +144,10 @@ class Checker:
                 request.reply(self._refusal(request, problem))
                 continue
             call = Call(request, row, args, self._log)
-            call.run(self._serve, call)
+            try:
+                self._serve(call)
+            except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
+                call.fail(problem)
 
     def _refusal(self, request: Request, problem: Exception) -> list[Any]:
         if isinstance(problem, CodecError):

@@ -40,6 +40,7 @@ from shardkv.raftlog.machine import (
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.types import Shortage
 from shardkv.replies import code_in, quiet_position_in
+from shardkv.store.engine import ReadTxn
 from shardkv.store.failpoints import failpoint
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
@@ -101,20 +102,23 @@ class GroupServer:
     def _read(self, call: Call, now_ms: int) -> None:
         """`now_ms` is when it came. It does not wait for keys that expire later, or a scan might never end."""
 
-        def answer(found: Any) -> None:
-            if found is DUE:
-                self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
-            else:
-                call.reply(found if type(found) is list else self._not_read(found))
+        def read(view: ReadTxn) -> list[Any]:
+            try:
+                return self.machine.read(view, call.method, call.args, now_ms)
+            except Exception as problem:  # noqa: BLE001  # tidy: `failure` raises those that must end the peer
+                return call.failure(problem)
 
-        call.read(
-            self.group,
-            lambda view: self.machine.read(view, call.method, call.args, now_ms),
-            answer,
-            early=call.method == _GET,
-            anywhere=call.row.way is _READS_ANYWHERE,
-            caller=call.request,
-        )
+        def answer(found: Any) -> None:
+            try:
+                if found is DUE:
+                    self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
+                else:
+                    call.reply(found if type(found) is list else self._not_read(found))
+            except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
+                call.fail(problem)
+
+        anywhere = call.row.way is _READS_ANYWHERE
+        self.group.when_readable(read, answer, early=call.method == _GET, anywhere=anywhere, caller=call.request)
 
     def _expire_first(self, call: Call, again: Callable[[Call], None]) -> None:
         """Let the keys expire whose time has come, then call `again`. All reads that wait share one entry."""
@@ -190,11 +194,14 @@ class GroupServer:
 
         def reply(outcome: OperationOutcome) -> None:
             REPLY.reach()
-            call.reply(self.encode(outcome))
+            try:
+                call.reply(self.encode(outcome))
+            except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
+                call.fail(problem)
 
         request = call.request
         operation.token = ANYBODY if self._authors is None else self._authors.get(request.token, request.token)
-        self.group.submit(operation, partial(call.run, reply), idempotent=call.method == _MOVE)
+        self.group.submit(operation, reply, idempotent=call.method == _MOVE)
 
     def encode(self, outcome: OperationOutcome) -> Any:
         """The reply for the outcome of a write."""

@@ -44,7 +44,7 @@ def bug(*args: Any, **options: Any) -> Any:
 @pytest.mark.parametrize(
     ("kind", "broken", "method", "args", "code"),
     [
-        ("group", "shardkv.methods.array", Method.GET, [b"k"], Code.REFUSED),
+        ("group", "shardkv.methods.array", Method.GET_MANY, [[b"k"]], Code.REFUSED),
         ("group", "shardkv.methods.operation_of", Method.WRITE, PUT, Code.REFUSED),
         ("group", f"{MACHINE}.get", Method.GET, [b"k"], Code.REFUSED),
         ("group", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
