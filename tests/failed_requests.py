@@ -32,11 +32,12 @@ def failed_in_logs(folder: Path) -> list[str]:
 def no_request_fails() -> Iterator[None]:
     with failed_requests() as lines:
         yield
-    assert not lines
+    assert not lines, lines
 
 
 @pytest.fixture(scope="session", autouse=True)
 def no_peer_logs_a_failed_request(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """At the end, because some clusters serve several tests. The path of the log names the test."""
     yield
-    assert not failed_in_logs(tmp_path_factory.getbasetemp())
+    lines = failed_in_logs(tmp_path_factory.getbasetemp())
+    assert not lines, lines
