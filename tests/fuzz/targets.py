@@ -20,6 +20,7 @@ from shardkv.client.router import Routing, decode_routing, encode_routing
 from shardkv.config import ShardConfig, shard_of
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_row, row_hash
+from shardkv.methods import METHODS
 from shardkv.peer.metrics import request_line
 from shardkv.peer.tokens import checked_grants
 from shardkv.protocol import (
@@ -197,7 +198,7 @@ def _machine(data: bytes) -> None:
                 machine.settle(txn)
                 continue
             try:
-                args = array(loads(call[1:]))
+                args = METHODS[call[0]].arguments(array(loads(call[1:])))
             except CodecError:
                 continue
             machine.read(txn, call[0], args, at.time_ms)
