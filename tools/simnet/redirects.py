@@ -133,7 +133,8 @@ class BoundMethods:
     @contextmanager
     def found(self) -> Iterator[list[Any]]:
         """All that there are. The block must not make new ones."""
-        objects = [*gc.get_objects(0), *gc.get_objects(1), *(known() for known in self._known)]
+        # Not `[*a, *b]`: that list is made first, so it would contain itself, and keep all young objects alive.
+        objects = gc.get_objects(0) + gc.get_objects(1) + [known() for known in self._known]
         if self._collections != _collections():
             objects = gc.get_objects()
         methods = {id(each): each for each in objects if type(each) is BuiltinFunctionType and self._is_meant(each)}

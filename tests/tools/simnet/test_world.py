@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import gc
 import os
 import random
 import secrets
@@ -23,6 +24,7 @@ import trio
 import trio.testing
 
 from shardkv.tools.simnet import NotSimulated, World
+from tests.garbage import without_collections
 
 nap = vars(time)["sleep"]
 """The real one, for the tests' rules forbid to sleep."""
@@ -274,3 +276,10 @@ def test_an_interrupted_world_leaves_nothing_behind() -> None:
     """As by pytest-timeout, whose signal arrives anywhere, also in Trio's own code."""
     done = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True)
     assert done.stdout == "True None\n", done.stderr
+
+
+def test_a_world_keeps_no_object_of_its_caller_alive() -> None:
+    """Python cannot finish a tuple to which somebody else has a reference: it raises `SystemError`."""
+    gc.collect()
+    with without_collections():
+        assert tuple(World(seed).run(trio.lowlevel.checkpoint) for seed in (1, 2)) == (None, None)
