@@ -55,7 +55,7 @@ def test_encrypted_requests_play_the_same_each_time(tmp_path: Path) -> None:
         subprocess.run(
             [sys.executable, "-c", program, str(tmp_path)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
-            capture_output=True,
+            stdout=subprocess.PIPE,
             text=True,
             check=True,
         ).stdout
