@@ -1,5 +1,6 @@
 """The examples in the docs of each release pass unchanged. The archives `programs-COMMIT.tar.xz` have them. They are made
-with `git archive COMMIT docs/examples | xz`, and that of b7a370e also has README.md and two pages."""
+with `git archive COMMIT docs/examples tests/surface/surface.txt | xz`. The first two releases had no such list, and the
+archive of b7a370e also has README.md and two pages."""
 
 from __future__ import annotations
 
@@ -15,8 +16,9 @@ from pathlib import Path
 import pytest
 
 from shardkv.tools.cluster.processes import ROOT, child_environment, is_locked
+from tests.surface.lines import FILE as SURFACE
 
-FIRST, SECOND = "b7a370e", "68f5d17"
+FIRST = "b7a370e"
 PYTEST = "-m pytest -q -p no:cacheprovider -p no:hypothesispytest --basetemp data"
 SIMULATED = f"{PYTEST} -p no:trio -p shardkv.legacy"
 
@@ -69,7 +71,6 @@ def test_the_simulated_tests_of_the_first_release(counter: Path) -> None:
     assert "6 passed in" in said
 
 
-@pytest.mark.long
 @pytest.mark.system
 def test_its_planted_bug_is_found_and_the_line_of_the_report_repeats_it(counter: Path) -> None:
     (plant,) = [line for line in "".join(blocks("docs/testing-your-own.md", "sh")).splitlines() if line[:4] == "sed "]
@@ -79,7 +80,6 @@ def test_its_planted_bug_is_found_and_the_line_of_the_report_repeats_it(counter:
     assert report.findall(python(f"{PYTEST} -p no:trio {line}", counter, 1)) == [(trace, line)]
 
 
-@pytest.mark.long
 @pytest.mark.system
 def test_its_tests_run_in_an_executor(counter: Path) -> None:
     executor = "--sim-executor concurrent.futures:ThreadPoolExecutor"
@@ -112,34 +112,38 @@ def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
         assert python(["-c", program], elsewhere, SHARDKV_TOKEN=os.environ["SHARDKV_TOKEN"]) == "b'a' b'1' 1\n"
 
 
-# --- 68f5d17 -----------------------------------------------------------------------------------------------------------
+# --- the later releases ------------------------------------------------------------------------------------------------
 
-PROJECTS = ("bank", "client", "counter", "invoices")
-
-
-def changed(release: str) -> list[str]:
-    """The examples of a release that are not the same in today's docs."""
-    return [
-        path
-        for path, text in files(release).items()
-        if not (ROOT / path).exists() or (ROOT / path).read_text(encoding="utf-8") != text
-    ]
+LATER = ("68f5d17", "d33f166")
+PROJECTS = ("bank", "client", "counter", "disk", "invoices")
+SCRIPTS = ("chaos.py", "count_runs.py", "notes.py")
+"""The files of these projects that their tests do not run."""
 
 
-def marks(name: str) -> list[pytest.MarkDecorator]:
-    """CI runs today's examples. So it needs the old copy of one only when that differs."""
-    return [] if any(f"/{name}/" in path for path in changed(SECOND)) else [pytest.mark.long]
+def projects() -> list[tuple[str, str]]:
+    """Each version of each project, with the last release that has it."""
+    versions = {str(example(release, name)): (release, name) for release in LATER for name in PROJECTS}
+    return [(release, name) for release, name in versions.values() if example(release, name)]
 
 
 @pytest.mark.process
 @pytest.mark.system
-@pytest.mark.parametrize("name", [pytest.param(name, marks=marks(name)) for name in PROJECTS])
-def test_the_example_projects_of_the_second_release(name: str, tmp_path: Path) -> None:
-    write(tmp_path, example(SECOND, name))
+@pytest.mark.parametrize(("release", "name"), projects())
+def test_the_example_projects_of_later_releases(release: str, name: str, tmp_path: Path) -> None:
+    write(tmp_path, example(release, name))
     assert " passed" in python(PYTEST, tmp_path)
 
 
-def test_its_other_examples_are_still_those_of_the_docs() -> None:
-    """Then the tests of the docs run them. Before you change such an example, give its old copy a test here."""
-    scripts = ("chaos.py", "count_runs.py", "notes.py")
-    assert [path for path in changed(SECOND) if path.split("/")[2] not in PROJECTS or path.endswith(scripts)] == []
+@pytest.mark.parametrize("release", LATER)
+def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
+    """Then the tests of the docs run them. Before you change such an example, give its old copy a test here. Only
+    `list_log.py` may change: it reads the bytes on disk, which no release offers."""
+    for path, text in files(release).items():
+        if path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
+            assert (ROOT / path).read_text(encoding="utf-8") == text, path
+
+
+@pytest.mark.parametrize("release", LATER[1:])
+def test_no_line_of_its_public_surface_is_changed_or_removed(release: str) -> None:
+    released = {line for line in files(release)["tests/surface/surface.txt"].splitlines() if line[0] != "#"}
+    assert released - set(SURFACE.read_text(encoding="utf-8").splitlines()) == set()

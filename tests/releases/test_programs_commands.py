@@ -130,7 +130,6 @@ def test_they_run_in_a_checkout(tmp_path: Path) -> None:
     assert json.loads(said)["name"] == "compaction-without-its-base"
 
 
-@pytest.mark.long
 @pytest.mark.system
 def test_scenarios_and_powercut_run_in_a_checkout(tmp_path: Path) -> None:
     assert "5D" in python(f"{SHARDKV} scenarios --match '5D, kvraft 3' --list", tmp_path)

@@ -18,6 +18,7 @@ CLOCK_SLACK_S = 600
 
 
 WITHOUT_A_FLOOR = (FIRST, "68f5d17", "e46a157", "1c59ec7")
+WITH_A_BACKUP = [release for release in RELEASES if release not in (*WITHOUT_A_FLOOR, "0df18e5")]
 
 
 @pytest.fixture(params=RELEASES)
@@ -62,19 +63,22 @@ async def rights(controllers, token):
     return found
 
 
+async def use_cluster(cluster, wanted):
+    async with shardkv.connect(cluster.manifest.controllers, deadline_s=30) as kv:
+        await use(kv, wanted)
+    for name, may in {"writer": ["read", "write"], "reader": ["read"], "removed": []}.items():
+        if token := wanted["tokens"].get(name):
+            with trio.fail_after(30):  # a new peer has to ask the controllers for the tokens
+                while len(found := await rights(cluster.manifest.controllers, token)) < len(may):
+                    await trio.sleep(0.1)
+            assert found == may
+
+
 def run_and_use(folder, wanted):
     cluster = LocalCluster(folder)
-
-    async def as_client():
-        async with shardkv.connect(cluster.manifest.controllers, deadline_s=30) as kv:
-            await use(kv, wanted)
-        for name, token in wanted["tokens"].items():
-            may = {"reader": ["read"], "writer": ["read", "write"], "removed": []}[name]
-            assert await rights(cluster.manifest.controllers, token) == may
-
     try:
         assert json.loads(call("up", "--detach", "--json"))["troubles"] == {}
-        trio.run(as_client)
+        trio.run(use_cluster, cluster, wanted)
         config = json.loads(call("ctrl", "query", "--json"))
         changes = wanted["config"]["num"]
         if wanted.get("jumps"):  # one more change skips to the number that fits the floor
@@ -113,6 +117,29 @@ def test_exports_become_a_cluster(top, monkeypatch):
 async def test_a_folder_that_was_killed_goes_on(top):
     async with shardkv.open(top / "folder") as kv:
         await use(kv, expected(top, "folder"))
+
+
+@pytest.mark.parametrize("top", WITH_A_BACKUP, indirect=True)
+def test_a_backup_becomes_a_folder(top):
+    async def as_owner():
+        async with shardkv.open(top / "restored") as kv:
+            await use(kv, expected(top, "exports") | {"jumps": True})
+
+    call("inspect", "verify", top / "cluster.backup")
+    call("restore", top / "cluster.backup", "--folder", top / "restored")
+    trio.run(as_owner)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.parametrize("top", WITH_A_BACKUP, indirect=True)
+def test_a_backup_becomes_a_cluster(top, monkeypatch):
+    folder = upgraded(top, "restored", monkeypatch)
+    try:
+        call("restore", top / "cluster.backup", "--tokens", "--ctrl-peers", 1, "--replicas", 1)
+        trio.run(use_cluster, LocalCluster(folder), expected(top, "exports") | {"jumps": True})
+    finally:
+        call("down")
 
 
 @pytest.mark.process

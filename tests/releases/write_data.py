@@ -8,10 +8,12 @@
     settings/        the files of `shardkv init`, never started
     history.jsonl    a linearizable history of real calls, for `shardkv check`
     folder/          a store of `shardkv.open`, ended by kill -9 (if the release has it)
+    cluster.backup   a backup, from the same moment as the exports (if the release has it)
 
 Put the archive into this folder: `test_releases.py` opens each one.
 
-Keys that expire and tokens are added if the release has them. The tokens are random and open only this cluster.
+Keys that expire, tokens and changed members are added if the release has them. The tokens are random and open only this
+cluster.
 """
 
 from __future__ import annotations
@@ -130,11 +132,16 @@ async def write_cluster(top: Path) -> dict:
             for name, role in (("reader", "read"), ("writer", "write"), ("removed", "write")):
                 found["tokens"][name] = cli("token", "add", name, "--role", role).strip()
             cli("token", "remove", "removed")
+        if subprocess.run(["shardkv", "backup", "--help"], capture_output=True).returncode == 0:
+            for gid in (0, 1):
+                cli("peer", "add", f"server-{gid}-3")
+                cli("peer", "remove", f"server-{gid}-0")
+            cli("backup", top / "cluster.backup")
         config = rows("ctrl", "query")[0]
         found["config"] = {"num": config["num"], "shards": config["shards"]}
     cli("down")
     (top / "exports").mkdir()
-    peers = sorted(path for path in folder.glob("server-*") if path.is_dir())
+    peers = sorted(path for path in folder.glob("server-*") if path.is_dir() and not path.suffix)
     for peer in peers:
         cli("inspect", "export", peer, top / "exports" / f"{peer.name}.skv")
     exported = {**found, **writer.expected()}

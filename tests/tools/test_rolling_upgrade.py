@@ -12,12 +12,14 @@ import shardkv
 from shardkv.config import shard_of
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.storage import read_entries
-from shardkv.raftlog.types import EntryKind
+from shardkv.raftlog.types import LEVEL, EntryKind
+from shardkv.store.stamp import FORMAT_VERSION
 from shardkv.tools.inspect.directory import open_log
 from shardkv.version import VERSION
 from tests.tools.installed import install_release
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
+TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
 
 LOAD = """
 import select, sys, time, shardkv
@@ -143,13 +145,13 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             old.until(healthy)
             new.restart(*PEERS[:3])
 
-            assert new("upgrade") == "the cluster is at level 5 now\n"
-            assert new("upgrade") == "the cluster is at level 5 already\n"
-            assert formats(new) == [6] * 9
+            assert new("upgrade") == f"the cluster is at level {LEVEL} now\n"
+            assert new("upgrade") == f"the cluster is at level {LEVEL} already\n"
+            assert formats(new) == [FORMAT_VERSION] * 9
             an_old_peer_is_kept_out(old, new)
             new("group", "add", 3)
         status = new.until(at_rest)
-        assert {row["level"] for row in status.values()} == {5}
+        assert {row["level"] for row in status.values()} == {LEVEL}
         assert len({(row["gid"], row["state_hash"]) for row in status.values()}) == 4
         assert not [name for name, row in status.items() if row["diverged"] or row["repaired"]]
         with shardkv.connect_sync(folder, deadline_s=60) as kv:
@@ -159,33 +161,40 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
             assert all(stored[f"{name}/{number}"] == b"%d" % number for number in range(1, count + 1))
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
-    assert new("upgrade") == "the cluster is at level 5 already\n"
+    assert new("upgrade") == f"the cluster is at level {LEVEL} already\n"
 
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize(
-    ("commit", "level"), [("e46a157", 2), pytest.param("1c59ec7", 3, marks=pytest.mark.long), ("0df18e5", 4)]
-)
+@pytest.mark.parametrize(("commit", "level"), [("e46a157", 2), ("1c59ec7", 3), ("0df18e5", 4), ("d33f166", 5)])
 def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, level):
+    """A release that has today's level needs no `upgrade`, and a peer can always go back to it."""
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
     old, new = Program(install_release(tmp_path / "old", commit), folder), Program(sys.executable, folder)
     counts = {}
     with ExitStack() as running:
         running.callback(new, "down")
         old("up", "--detach", "--ctrl-peers", 1, "--groups", 1, "--shards", 2)
-        with old.load("old", counts):
+        with old.load("old", counts), new.load("new", counts):
             new.restart(*names[:3])
-            refused = new.run("upgrade", "--dir", folder)
-            assert refused.returncode == 1 and f"version 0.{level}.0 still runs on server-1-2." in refused.stderr
+            status = new.until(healthy)
+            assert [status[name]["version"] for name in names] == [*[VERSION] * 3, f"0.{level}.0"]
+            if level < LEVEL:
+                refused = new.run("upgrade", "--dir", folder)
+                assert refused.returncode == 1 and f"version 0.{level}.0 still runs on server-1-2." in refused.stderr
             new.restart(names[3])
             assert formats(new, names) == [level + 1] * 4
-            assert new("upgrade") == "the cluster is at level 5 now\n"
+            assert new("upgrade") == f"the cluster is at level {LEVEL} {'now' if level < LEVEL else 'already'}\n"
             new("peer", "stop", names[3])
-            refused = old.run("peer", "start", names[3], "--dir", folder)
-            assert refused.returncode and f"has format 6, but this program reads up to {level + 1}" in refused.stderr
-        assert old("get", "old/count").split()[0] == str(counts["old"])
-    assert all(authors(folder / name) == {(level, level >= 3), (5, True)} for name in names[1:3])
+            back = old.run("peer", "start", names[3], "--dir", folder)
+            if level < LEVEL:
+                assert back.returncode and f"{TOO_NEW} {level + 1}" in back.stderr
+            else:
+                assert back.returncode == 0, back.stderr
+                new.until(healthy)
+        for name, count in counts.items():
+            assert old("get", f"{name}/count").split()[0] == str(count)
+    assert all(authors(folder / name) == {(level, level >= 3), (LEVEL, True)} for name in names[1:3])
     assert "differs from the majority" not in "".join(log.read_text() for log in (folder / "logs").iterdir())
     assert new.run("inspect", "verify", folder).returncode == 0
 
@@ -194,10 +203,10 @@ def an_old_peer_is_kept_out(old, new):
     name = "server-2-1"
     new("peer", "stop", name)
     refused = old.run("peer", "start", name, "--dir", old.folder)
-    assert refused.returncode and "has format 6, but this program reads up to 2" in refused.stderr
+    assert refused.returncode and f"{TOO_NEW} 2" in refused.stderr
     old("peer", "replace", name)  # a new disk has no stamp that could tell it
     log = old.folder / "logs" / f"{name}.jsonl"
-    status = new.until(lambda _: "group 2 is at level 5, which peer 1 does not offer" in log.read_text())
+    status = new.until(lambda _: f"group 2 is at level {LEVEL}, which peer 1 does not offer" in log.read_text())
     assert status[name]["mode"] == "recovering"
     for command, words in (("status", "its group refuses it"), ("upgrade", f"0.1.0 still runs on {name}")):
         told = new.run(command, "--dir", new.folder)
