@@ -45,6 +45,8 @@ _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _HEADER_BYTES = 4, 20,
 _SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
 # Below the ports that the system uses for outgoing connections. Otherwise one could take the port of a dead peer.
 PORTS = range(11_000, 32_000)
+PORTS_VARIABLE = "_SHARDKV_PORTS"
+"""For our own tests, which run side by side. With "1/3" in it, `free_ports` keeps to the second third of `PORTS`."""
 PROGRAM = ("-m", "shardkv.tools.serve")
 """The arguments of Python that run a peer."""
 MODULES = ("shardkv.ctrler.service", "shardkv.tools.serve")
@@ -337,7 +339,9 @@ def _stat_fields(pid: int) -> list[str]:
 def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
     """Find `count` ports on loopback on which nobody listens. Raises `ProcessError`."""
     found: list[int] = []
-    for port in random.SystemRandom().sample(PORTS, len(PORTS)):
+    part, parts = map(int, os.environ.get(PORTS_VARIABLE, "0/1").split("/"))
+    size = len(PORTS) // parts
+    for port in random.SystemRandom().sample(PORTS[part % parts * size :][:size], size):
         if len(found) == count:
             return found
         if port not in avoid and port_is_free("127.0.0.1", port):
