@@ -4,9 +4,13 @@ PYTHON ?= python3
 PY := .venv/bin/python
 SHARDKV := .venv/bin/shardkv
 
-# Debian packages that only the tests marked `system` use, and the programs that those look for.
-SYSTEM_PACKAGES := prometheus strace chromium etcd-server redis-server wrk fuse3 gcc python3-dev
-SYSTEM_PROGRAMS := prometheus promtool strace chromium etcd redis-server wrk fusermount3 gcc
+# Debian packages that only the tests marked `system` use.
+SYSTEM_PACKAGES := chromium etcd-server fuse3 gcc golang-etcd-server-dev golang-go mount openssl prometheus \
+	python3-dev python3-venv redis-server redis-tools strace systemd wrk
+
+# `$(call want,NAME,VERSION)` puts a package into .venv, unless it can be imported there.
+want = $(PY) -c "import $(1)" 2>/dev/null || \
+	"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore "$(1)>=$(2)"
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
 export PYTHONDONTWRITEBYTECODE :=
@@ -17,8 +21,9 @@ WORKERS ?= 3
 # More options for pytest, or for `make compare`: make test ARGS="-k leader -x"
 ARGS ?=
 
-# Which tests `make test` runs. `make scenarios` plays the labs' tests, in more variants than pytest.
-TESTS = not system and not scenario and not slow
+# Which tests `make test` runs. `make test-processes` and `make test-rest` share all others that are not `long`.
+TESTS = not system and not scenario and not slow and not long
+OTHER_TESTS = not long and not ($(TESTS))
 
 # Which tests `make test-system` runs.
 SYSTEM_TESTS ?= system
@@ -26,8 +31,6 @@ SYSTEM_TESTS ?= system
 # Of `make simulate`: how many fixed seeds, and for how many minutes new ones (0: none).
 SEEDS ?= 40
 MINUTES ?= 1
-# Whether it hunts three planted bugs (empty: no).
-BUGS ?= yes
 
 # Of `make scenarios`: only those whose title has this.
 SCENARIOS ?=
@@ -39,10 +42,11 @@ DOCS_PACKAGES := .venv/docs
 COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo fast pure test test-slow test-system test-release docs check lint types smoke simulate scenarios mutants chaos compare format clean
+.PHONY: help setup demo fast pure test test-processes test-rest test-slow test-tools test-system test-release \
+	docs check lint types smoke simulate scenarios mutants chaos compare format clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Make .venv ready (done by every target that needs it)
 	@.ci/setup $(PYTHON)
@@ -62,25 +66,34 @@ pure: ## Remove what `make fast` has compiled
 test: setup ## Run the tests (all but the slow ones, and those that need a Debian package or the network)
 	$(PY) -m pytest -m "$(TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
 
+test-processes: setup ## Of the tests that `make test` leaves out, run those with real processes: two files at a time
+	$(PY) -m pytest -m "process and $(OTHER_TESTS)" -n 2 --dist loadfile $(ARGS)
+
+test-rest: setup ## Run all tests that those two leave out, except the `long` ones
+	$(PY) -m pytest -m "not process and $(OTHER_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
+
 test-slow: setup ## Run the tests that take too long for `make test`
 	$(PY) -m pytest -m "slow and not system and not scenario" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-system: setup ## Run the tests that need more of the machine; as root, install what they use
-	@if (for one in $(SYSTEM_PROGRAMS); do command -v $$one >/dev/null || exit 1; done); then :; \
+test-tools: setup ## Install what the tests marked `system` use; the Debian packages only as root
+	@missing="$$(for one in $(SYSTEM_PACKAGES); do \
+		[ "$$(dpkg-query -W -f '$${db:Status-Status}' $$one 2>/dev/null)" = installed ] || printf ' %s' $$one; done)"; \
+	if [ -z "$$missing" ]; then :; \
 	elif [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then \
-		apt-get -qq update && DEBIAN_FRONTEND=noninteractive \
-		apt-get -qq install -y --no-install-recommends $(SYSTEM_PACKAGES) >/dev/null; \
-	else echo "test-system: not installed, and not root: $(SYSTEM_PACKAGES)" >&2; fi
-	@$(PY) -c "import atheris" 2>/dev/null || \
-		"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore "atheris>=3.0" || \
-		echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
-	@$(PY) -c "import distributed" 2>/dev/null || \
-		"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore "distributed>=2025.1" || \
-		echo "test-system: there is no Dask for this Python: no seeds are played on it" >&2
+		apt-get -qq -o Acquire::Retries=3 update && DEBIAN_FRONTEND=noninteractive \
+		apt-get -qq -o Acquire::Retries=3 install -y --no-install-recommends $$missing >/dev/null; \
+	else echo "test-tools: some tests need these Debian packages, which root can install:$$missing" >&2; fi
+	@$(call want,distributed,2025.1)
+	@$(call want,aetcd,1.0)
+
+test-system: test-tools ## Run the tests that need more of the machine, also the `long` ones
+	@$(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 
-test-release: check test-slow test-system ## Everything that a release must pass, also what is too slow for .ci/run
+test-release: ## Everything that a release must pass: .ci/run, more seeds, and the `long` tests
+	.ci/run
+	@$(MAKE) --no-print-directory simulate test-system SYSTEM_TESTS=long
 
 docs: setup ## Build all pages as a site: build/docs/index.html
 	@PYTHONPATH=$(DOCS_PACKAGES) $(PY) -c "import furo, myst_parser" 2>/dev/null || \
@@ -104,7 +117,7 @@ smoke: setup ## Start a real cluster, use it, stop it, and verify what it left o
 
 simulate: setup ## Play a fixed set of seeds, hunt three planted bugs, and play new seeds for a minute
 	$(SHARDKV) simulate --seeds $(SEEDS)
-	$(if $(BUGS),$(PY) -m tests.mutants --few)
+	$(PY) -m tests.mutants --few
 	$(if $(filter-out 0,$(MINUTES)),$(SHARDKV) simulate --minutes $(MINUTES))
 
 scenarios: setup ## Play the labs' tests by name, all of them in all variants
@@ -117,8 +130,7 @@ chaos: setup ## Inject faults into a real cluster for five minutes, then check i
 	$(SHARDKV) chaos --minutes 5 --report chaos-report-$$(date +%Y%m%d-%H%M%S)
 
 compare: setup ## Measure the Python clients beside etcd, SQLite and LMDB (three minutes); needs etcd
-	@$(PY) -c "import aetcd" 2>/dev/null || \
-		"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore "aetcd>=1.0"
+	@$(call want,aetcd,1.0)
 	$(PY) -m tests.measure.compare $(ARGS)
 
 format: setup ## Rewrite the code in the house format, and docs/commands.md from the commands' help

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -11,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from shardkv.compiled import libraries
+from shardkv.tools.cluster.processes import PORTS_VARIABLE
 from shardkv.tools.cluster.settings import share_token
 from tests.garbage import without_collections
+from tests.no_skips import NoSkips
 from tests.tidy_rules import LINKED
 
 share_token()
@@ -30,6 +33,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--damaged-files", type=int, default=240, help="how many damaged files are inspected")
     parser.addoption("--rewrite-scripts", action="store_true", help="write the golden scripts' output anew")
+    parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Each worker of pytest-xdist gets ports of its own: that of a peer which is down looks free to the others."""
+    if worker := getattr(config, "workerinput", None):
+        os.environ[PORTS_VARIABLE] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
+    if config.getoption("--no-skips"):
+        config.pluginmanager.register(NoSkips())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -40,8 +52,8 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Tests with real processes share one worker, so that one cluster at a time asks for the processor. Nobody can replace
-    the methods of compiled classes."""
+    """Tests with real processes share one worker of `--dist loadgroup`, so that one cluster at a time asks for the
+    processor. Nobody can replace the methods of compiled classes."""
     seen = set()
     for item in items:
         if item.get_closest_marker("mostly_slow"):

@@ -65,6 +65,7 @@ async def test_every_kind_of_client_is_measured(tmp_path: Path) -> None:
 @pytest.mark.system
 @pytest.mark.process
 @pytest.mark.skipif(not (shutil.which("etcd") and has_go_client()), reason=f"needs etcd-server, {GO_PACKAGES}")
+@pytest.mark.timeout(900)  # on a new machine Go compiles etcd's client first
 async def test_etcd_is_measured_beside_ours(tmp_path: Path) -> None:
     points = (Point(Workload("put", 8)), Point(Workload("get", 8)), Point(Workload("get", 8), lease_reads=True))
     report = await run_kv(tmp_path, tiny(*points), lambda line: None, another=etcd_system)

@@ -1,0 +1,111 @@
+"""`.ci/run` runs each test once, goes on after a failure, and leaves nothing running. `make` is a stand-in here, and nothing
+waits."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardkv.tools.cluster.processes import PORTS, PORTS_VARIABLE, ROOT, free_ports
+
+MAKE = """#!/bin/sh
+echo "$@" >>calls
+case " $FAILS " in *" $1 "*) exit 2 ;; esac
+if [ "$1" = "$LEAVES" ]; then setsid /bin/sleep 250 & echo $! >>pids; fi
+case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;; esac
+"""
+PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
+STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "scenarios", "smoke"}
+STEPS |= {"test", "test-processes", "test-rest"}
+
+
+def start(folder: Path, **what: str) -> subprocess.Popen[str]:
+    shutil.copytree(ROOT / ".ci", folder / ".ci")
+    for name, text in PROGRAMS.items():
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+    env = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", **what}
+    return subprocess.Popen(["bash", folder / ".ci/run"], env=env, stdout=subprocess.PIPE, text=True)
+
+
+def run(folder: Path, **what: str) -> tuple[int, set[str], list[str]]:
+    """The exit code, the failures that it names, and the words of each call of `make`."""
+    with start(folder, **what) as ci:
+        said = ci.communicate()[0]
+    return ci.returncode, set(re.findall(r"FAILED: .*?make (\S+?):? ", said)), lines(folder / "calls")
+
+
+def lines(file: Path) -> list[str]:
+    return file.read_text().splitlines()
+
+
+def still_running(folder: Path) -> list[str]:
+    """A process that has ended has no command line."""
+    return [pid for pid in lines(folder / "pids") if subprocess.getoutput(f"cat /proc/{pid}/cmdline 2>/dev/null")]
+
+
+def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: Path) -> None:
+    code, failed, calls = run(tmp_path)
+    assert (code, failed, sorted(call.split()[0] for call in calls)) == (0, set(), sorted(STEPS))
+    selections = []
+    for call in calls:
+        words = ["make", "--dry-run", *call.split(" ", 1)]
+        env = {"PATH": os.environ["PATH"]}
+        said = subprocess.run(words, cwd=ROOT, env=env, stdout=subprocess.PIPE, text=True, check=True).stdout
+        for selection, options in re.findall(r'-m pytest -m "(.*)"(.*)', said):
+            assert re.fullmatch(
+                r" -n \d+ --dist \w+ --no-skips( --(timeout|max-worker-restart|durations) \d+)*", options
+            )
+            selections.append(selection)
+    marks = sorted(set(re.findall(r"\w+", " ".join(selections))) - {"and", "or", "not"})
+    for values in itertools.product((False, True), repeat=len(marks)):
+        has = dict(zip(marks, values, strict=True))
+        assert sum(eval(selection, {}, has) for selection in selections) == (not has["long"]), has
+
+
+def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
+    code, failed, calls = run(tmp_path, FAILS="lint types test", LEAVES="smoke")
+    assert (code, failed, len(calls)) == (1, {"lint", "types", "test", "smoke"}, len(STEPS))
+    assert not still_running(tmp_path)
+
+
+def test_nothing_runs_without_the_set_up(tmp_path: Path) -> None:
+    assert run(tmp_path, FAILS="setup") == (1, {"setup"}, ["setup"])
+
+
+def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "hangs")
+    with (tmp_path / "hangs").open("r+b", buffering=0) as hangs, start(tmp_path, HANGS="types test") as ci:
+        assert hangs.read(1) + hangs.read(1) == b"\n\n"
+        ci.send_signal(signal.SIGTERM)
+        ci.communicate()
+    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 5)
+
+
+def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
+    (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('no_such_package')")
+    (tmp_path / "test_functions.py").write_text(
+        "import pytest\n"
+        "def test_skips(): pytest.skip('no strace')\n"
+        "@pytest.mark.skipif(True, reason='no etcd')\ndef test_is_marked(): pass\n"
+        "@pytest.mark.xfail\ndef test_is_known_to_fail(): assert False\n"
+    )
+    words = ["-m", "pytest", "-p", "tests.conftest", "--no-skips", "--continue-on-collection-errors"]
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=env, capture_output=True, text=True)
+    assert "1 failed, 1 xfailed, 2 errors" in done.stdout, done.stdout + done.stderr
+    assert all(reason in done.stdout for reason in ("no_such_package", "no strace", "no etcd"))
+
+
+@pytest.mark.parametrize(("worker", "third"), [(0, 0), (2, 2), (4, 1)])  # 4 took the place of one that crashed
+def test_each_worker_has_ports_of_its_own(worker: int, third: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(PORTS_VARIABLE, f"{worker}/3")
+    assert {PORTS.index(port) * 3 // len(PORTS) for port in free_ports(30)} == {third}
