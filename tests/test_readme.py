@@ -119,8 +119,7 @@ def test_its_crash_test_fails_if_the_peer_does_not_come_back(tmp_path: Path) -> 
 
 
 @pytest.mark.process
-@pytest.mark.system
-@pytest.mark.long  # pip installs all that shardkv needs
+@pytest.mark.system  # pip installs all that shardkv needs
 def test_it_leads_from_an_empty_folder_to_the_demo_and_a_passing_test(tmp_path: Path) -> None:
     if subprocess.run([sys.executable, "-c", "import ensurepip"], capture_output=True).returncode:
         pytest.skip("python3-venv is not installed")

@@ -206,7 +206,6 @@ def test_a_python_that_will_not_do_is_one_clear_line(machine: Machine, tiny: Pat
 
 
 @pytest.mark.system
-@pytest.mark.long
 def test_a_fresh_clone_of_this_project_is_set_up(machine: Machine, tmp_path: Path) -> None:
     """With everything that is, or would be, committed here."""
     probe = ("-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:", "outcome")

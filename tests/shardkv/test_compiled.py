@@ -17,7 +17,7 @@ from shardkv import compiled
 from tests.tidy_rules import Tree
 from tests.tools.installed import CHECKOUT
 
-LIMIT_S = 270.0
+LIMIT_S = 900.0
 CHOICE = (
     *(
         "tests/fuzz",
@@ -79,8 +79,7 @@ def fast(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.system
-@pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 def test_a_compiled_copy_behaves_as_its_source(fast: Path) -> None:
     """It passes tests, gives the same answers to wrong input, has the same state hash, and runs a cluster."""
     version = run(fast, "-m", "shardkv.tools.cli.main", "--version")

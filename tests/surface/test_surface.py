@@ -30,7 +30,7 @@ def check(*words: str) -> subprocess.CompletedProcess[str]:
         pytest.param("python", marks=pytest.mark.pure),  # compiled functions do not tell their arguments
         "commands",
         pytest.param("runs", marks=[pytest.mark.process, pytest.mark.slow]),
-        pytest.param("slow", marks=[pytest.mark.process, pytest.mark.system, pytest.mark.long]),
+        pytest.param("slow", marks=[pytest.mark.process, pytest.mark.system]),
     ],
 )
 def test_the_list_is_true_and_whole(part: str) -> None:

@@ -27,7 +27,6 @@ TINY = Plan(
 
 @pytest.mark.process
 @pytest.mark.system
-@pytest.mark.long
 async def test_every_part_of_scale_is_measured(tmp_path: Path) -> None:
     report = await run_scale(tmp_path, TINY, lambda line: None)
     kinds = [(result["kind"], result.get("count")) for result in report.results]

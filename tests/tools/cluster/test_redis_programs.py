@@ -28,7 +28,7 @@ from tests.shardkv.redis.differential import compare, real_redis
 from tests.test_readme import ROOT, Shell, blocks, commands
 from tests.tools.installed import pip
 
-pytestmark = [pytest.mark.system, pytest.mark.process, pytest.mark.long]
+pytestmark = [pytest.mark.system, pytest.mark.process]
 
 EXAMPLES = ROOT / "docs/examples/redis"
 PACKAGES = ("redis", "coredis", "trio", "django", "flask", "flask-session", "aiocache", "pytest", "pytest-asyncio")

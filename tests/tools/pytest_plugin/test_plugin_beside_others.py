@@ -16,16 +16,14 @@ from shardkv.tools.pytest_plugin.options import OPTIONS
 from tests.tools.installed import LIMIT_S, made_once, pip
 
 OLD = [
-    pytest.param("pytest==6.2.5 pluggy==0.13.1", marks=pytest.mark.system),
-    *(
-        pytest.param(packages, marks=[pytest.mark.system, pytest.mark.long])
-        for packages in (
-            "pytest==7.0.1 pluggy==0.13.1",
-            "pytest==7.2.1 pluggy==1.0.0",
-            "pytest==7.4.4",
-            "pytest==8.3.5",
-        )
-    ),
+    pytest.param(packages, marks=pytest.mark.system)
+    for packages in (
+        "pytest==6.2.5 pluggy==0.13.1",
+        "pytest==7.0.1 pluggy==0.13.1",
+        "pytest==7.2.1 pluggy==1.0.0",
+        "pytest==7.4.4",
+        "pytest==8.3.5",
+    )
 ]
 
 

@@ -65,7 +65,6 @@ STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*
 
 @pytest.mark.process
 @pytest.mark.system  # twelve runs of pytest
-@pytest.mark.long
 def test_the_page_is_true(installed: Install, tmp_path: Path) -> None:
     """A reader's files and commands, in the order of the page. A command with the comment `fails` fails, and says how to
     repeat the failure."""
