@@ -83,11 +83,11 @@ test-tools: setup ## Install what the tests marked `system` use; the Debian pack
 		apt-get -qq -o Acquire::Retries=3 update && DEBIAN_FRONTEND=noninteractive \
 		apt-get -qq -o Acquire::Retries=3 install -y --no-install-recommends $$missing >/dev/null; \
 	else echo "test-tools: some tests need these Debian packages, which root can install:$$missing" >&2; fi
-	@$(call want,distributed,2025.1)
 	@$(call want,aetcd,1.0)
 
 test-system: test-tools ## Run the tests that need more of the machine, also the `long` ones
 	@$(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
+	@$(call want,distributed,2025.1) || echo "test-system: there is no Dask for this Python: no seeds are played on it" >&2
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 

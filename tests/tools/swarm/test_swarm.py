@@ -98,6 +98,7 @@ def test_a_campaign_takes_any_executor_and_leaves_it_open() -> None:
 
 
 @pytest.mark.system
+@pytest.mark.long
 def test_seeds_play_the_same_on_two_workers_of_dask() -> None:
     distributed = pytest.importorskip("distributed")
     told: list[Outcome] = []
