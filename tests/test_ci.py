@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from _pytest.mark.expression import Expression
 
 from shardkv.tools.cluster.processes import PORTS, PORTS_VARIABLE, ROOT, free_ports
 
@@ -68,7 +69,7 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
     marks = sorted(set(re.findall(r"\w+", " ".join(selections))) - {"and", "or", "not"})
     for values in itertools.product((False, True), repeat=len(marks)):
         has = dict(zip(marks, values, strict=True))
-        assert sum(eval(selection, {}, has) for selection in selections) == (not has["long"]), has
+        assert sum(Expression.compile(one).evaluate(has.get) for one in selections) == (not has["long"]), has
 
 
 def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
