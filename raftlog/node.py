@@ -214,6 +214,10 @@ class Node:
     """The backlog waits for more entries until then (`GATHER_BYTES`). None if it does not."""
     _has_saved = False
     """This turn has begun a save."""
+    _passed_on = (0, float("-inf"), 0)
+    """In which term, when and to whom this peer last tried to hand over because of its state/."""
+    on_fork: Callable[[str], Any] | None = None
+    """Called when this peer first sees that writes may be lost (`CoreState.forked`)."""
 
     def __init__(
         self,
@@ -264,12 +268,6 @@ class Node:
             self, rsm.machine, log, rsm.writer, lambda: self.limits.snapshot_reserve_bytes
         )
         self._to_voter, self._to_learner = self._senders = SnapshotSender(self), SnapshotSender(self)
-        """A majority may need the voter, so it must not wait for a learner. To cancel the learner's snapshot would not do: a
-        voter that asks again and again would keep the learner out that is to replace it."""
-        self._passed_on = (0, float("-inf"), 0)
-        """In which term, when and to whom this peer last tried to hand over because of its state/."""
-        self.on_fork: Callable[[str], Any] = lambda text: None
-        """Called when this peer first sees that writes may be lost (`CoreState.forked`)."""
         self.maintenance = Maintenance(self)
         self._alarm = TimedEvent()
         self._ring: Callable[[], Any] = self._alarm.ring
@@ -763,7 +761,7 @@ class Node:
         time_ms, boot = self.wall_ms(), self.core.state.boot
         self._journal.extend(JournalRecord(time_ms, boot, e.name, e.term, e.peer) for e in events)
         del self._journal[:-256]
-        if any(event.name == FORKED for event in events):
+        if self.on_fork is not None and any(event.name == FORKED for event in events):
             self.on_fork(self.core.state.forked)
 
     def _save(self, save: Save) -> None:
@@ -859,6 +857,8 @@ class Node:
             sender.on_reply(envelope.sender, envelope.message)
 
     def _send_snapshot_to(self, peer: PeerId) -> None:
+        """A majority may need a voter, so it must not wait for a learner. To cancel the learner's snapshot would not do: a
+        voter that asks again and again would keep the learner out that is to replace it."""
         assert self._nursery is not None
         state = self.core.state
         sender = self._to_voter if state.membership.is_voter(peer) else self._to_learner

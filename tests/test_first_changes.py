@@ -84,6 +84,9 @@ def changed(text: str, statement: str) -> str:
         case ["a", "new", "case", "in", name]:
             (method,) = (node for node in ast.walk(ast.parse(text)) if getattr(node, "name", "") == name)
             lines.insert(method.end_lineno, indent(statement.partition("\n")[2], "        "))
+        case ["instead", "of", "the", "old", "one"]:
+            old = named(re.search(r"\w+(?=\(| =)", statement)[0])
+            lines[old.lineno - 1 : old.end_lineno] = [statement]
         case _:
             raise AssertionError(f"where is {comment!r}?")
     return "\n".join([*lines, ""])
