@@ -36,6 +36,7 @@ from shardkv.tools.cluster.claim import check_found_files, ignore_in_git, refuse
 from shardkv.tools.cluster.fork_server import fork_server
 from shardkv.tools.cluster.old_keys import RESTORE, Source, fit_number, imported, raise_floors
 from shardkv.tools.cluster.peer_calls import (
+    POLL_S,
     PeerRow,
     controller_client,
     group_levels,
@@ -446,8 +447,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 starting.discard(name)
 
     async def leader_of(self, rpc: RpcClient, manifest: Manifest, gid: int) -> str | None:
-        """The leader of a group, None if there is none."""
-        return await leader_among(rpc, dict(zip(manifest.names(gid), manifest.groups[gid].addresses, strict=True)))
+        """The leader of a group, None if none answers at once."""
+        addresses = dict(zip(manifest.names(gid), manifest.groups[gid].addresses, strict=True))
+        return await leader_among(rpc, addresses, POLL_S)
 
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
         """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""

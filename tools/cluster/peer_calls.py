@@ -30,8 +30,10 @@ LOCATE_S = 2.0
 """The same for the peers of one group, which has not answered."""
 TOKEN_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
-PROBE_S = 0.5
-"""How long a peer may take to report its state."""
+PROBE_S = 2.0
+"""How long a peer may take to report its state. It may be in another region, and a first call takes several round trips."""
+POLL_S = 0.5
+"""The same for a caller that asks again through the same client, whose connection goes on being made."""
 
 
 class _Seen(TypedDict):
@@ -149,13 +151,18 @@ async def controllers_at(
     """The controllers of the cluster whose peers listen at these addresses: every peer knows them. The addresses
     themselves if nobody answers there, and, unless `all_of_them` are wanted, if a controller does."""
     async with network(cluster, token) as rpc:
-        for address in addresses:
-            status = await peer_status(rpc, address)
-            if status is not None and (status["gid"] or all_of_them):
-                return tuple(status["controllers"])
-            if status is not None:
-                break
-    return tuple(addresses)
+        status = await _first_status(rpc, addresses)
+    return tuple(status["controllers"] if status is not None and (status["gid"] or all_of_them) else addresses)
+
+
+async def _first_status(rpc: RpcClient, addresses: Sequence[str]) -> PeerStatus | None:
+    """A peer that hangs delays the next one only a little. If none is quick, all get more time."""
+    for address in addresses:
+        if (status := await peer_status(rpc, address, POLL_S)) is not None:
+            return status
+    with suppress(Denied):  # the caller finds that out, too
+        return next(iter((await peer_statuses(rpc, {address: address for address in addresses})).values()), None)
+    return None
 
 
 async def peer_statuses(
@@ -231,7 +238,7 @@ async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequenc
         groups = await peers_of(rpc, {gid: dict(enumerate(there)) for gid, there in listed.items()})
         named = {peer_name(gid, peer): at for gid, there in groups.items() for peer, at in there.items()}
         denied: dict[str, str] = {}
-        answers = await peer_statuses(rpc, named, 1.0, denied)
+        answers = await peer_statuses(rpc, named, denied=denied)
     return [
         peer_row(gid, peer, address, answers.get(peer_name(gid, peer)), denied.get(peer_name(gid, peer)))
         for gid, there in sorted(groups.items())
@@ -248,9 +255,9 @@ def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:
     }
 
 
-async def leader_among(rpc: RpcClient, addresses: Mapping[str, str]) -> str | None:
+async def leader_among(rpc: RpcClient, addresses: Mapping[str, str], timeout_s: float = PROBE_S) -> str | None:
     """The name of a group's leader, as its peers report it. Peers that answer at another peer's address do not count."""
-    statuses = await peer_statuses(rpc, addresses)
+    statuses = await peer_statuses(rpc, addresses, timeout_s)
     leading = {n: status for n, status in statuses.items() if (status["role"], status["name"]) == ("leader", n)}
     # If two peers think that they lead, the one with the later term does.
     return max(leading, key=lambda name: leading[name]["term"], default=None)

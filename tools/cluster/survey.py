@@ -22,18 +22,24 @@ from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.copies import copy_text, running_elsewhere
 from shardkv.tools.cluster.health import GroupHealth, Health, judge_group, members_told, unserved_shards
-from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, peer_row, peer_statuses, state_word
+from shardkv.tools.cluster.peer_calls import (
+    PROBE_S,
+    PeerRow,
+    controller_client,
+    network,
+    peer_row,
+    peer_statuses,
+    state_word,
+)
 from shardkv.tools.failure import warn
 
 if TYPE_CHECKING:
     from shardkv.tools.cluster.local import LocalCluster
 
-ANSWER_S = 2.0
-"""How long a peer may take to answer. It may be in another region, and a first call takes several round trips."""
 ROUTING_S = 2.0
 """How long the controllers may take to tell the configuration."""
 AGAIN_S = 0.1
-"""The first pause between two rounds. Each further one is twice as long, up to half of `ANSWER_S`."""
+"""The first pause between two rounds. Each further one is twice as long, up to half of `PROBE_S`."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +118,7 @@ async def _settled(rpc: RpcClient, start: _Start, only: int | None = None) -> He
         if last or not watched.may_settle():
             return health
         await trio.sleep_until(min(until + longer_s, trio.current_time() + pause_s))
-        pause_s = min(2 * pause_s, ANSWER_S / 2)
+        pause_s = min(2 * pause_s, PROBE_S / 2)
 
 
 class _Round:
@@ -161,7 +167,7 @@ class _Round:
         self._asked.update(new)
         denied: dict[str, str] = {}
         with suppress(Denied):
-            for address, status in (await peer_statuses(self._rpc, new, ANSWER_S, denied)).items():
+            for address, status in (await peer_statuses(self._rpc, new, PROBE_S, denied)).items():
                 self._cluster = self._cluster or status["cluster"]
                 if status["cluster"] == self._cluster:  # another cluster may have got an old address
                     self._answers.setdefault(status["gid"], {}).setdefault(status["peer"], (address, status))
