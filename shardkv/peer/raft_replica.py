@@ -1,7 +1,7 @@
 """The replica of a peer of a Raft group: log/, state/, the Raft node, and its connections to the other peers.
 
 state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replicas` starts the next one in
-the same process with an empty state/. A peer that has seen a fork never starts again by itself: it would forget the fork.
+the same process with an empty state/. A peer that has seen a fork ends instead, and keeps its data.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
 from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
-from shardkv.peer.disk import STATE_STALL_S, open_disk
+from shardkv.peer.calls import Call
+from shardkv.peer.disk import STATE_STALL_S, open_disk, store_fork, stored_fork
 from shardkv.peer.exports import ExportKeeper
-from shardkv.peer.followers import FollowerWatch
+from shardkv.peer.followers import LOOK_S, FollowerWatch
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
@@ -30,11 +31,11 @@ from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.integrity import Scrub, fork_error
+from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
-from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.node import Node
@@ -99,7 +100,9 @@ def health(node: Node, shortage: str = "") -> str:
     """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
     state, comparison = node.core.state, node.comparison
     if state.forked:
-        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy?"
+        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy? {ACCEPT_LOSS}"
+    if node.is_blocked():
+        return "its state/ is too slow: it takes no writes until a commit ends"
     if state.went_back:
         return "went back in time: it may vote again when a majority of the others has filled it"
     if state.needs_snapshot:
@@ -171,6 +174,7 @@ class RaftReplica(Replica):
         )
         # If a new state differs from the others again, the disk is not the reason. So do not replace it twice.
         self.node.comparison.heal = not damage
+        self.node.core.state.forked, self.node.on_fork = stored_fork(settings.directory), self._store_fork
         self.envelopes = self.node.at_once(self.node.deliver)
         self.level = GroupLevel(self.node, lambda peer: self._offered(peer))
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
@@ -179,6 +183,12 @@ class RaftReplica(Replica):
         self._members = MemberWatch(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
         )
+
+    def _store_fork(self, text: str) -> None:
+        try:
+            store_fork(self.settings.directory, text)
+        except OSError as error:
+            self.trouble(f"{WRITES_LOST}, and its next start will forget that: {error}")
 
     def _new_transport(self, rng: Random) -> TcpTransport:
         settings = self.settings
@@ -265,19 +275,19 @@ class RaftReplica(Replica):
         """See `Replica`."""
         return self.node.core.transfer(to, self.node.clock())
 
-    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+    def on_request(self, call: Call, tasks: trio.Nursery) -> bool:
         """See `Replica`."""
-        match request.method:
+        match call.method:
             case Method.PEER_REPLACE:
-                tasks.start_soon(answer_replace, self.node, request)
+                call.start(tasks, answer_replace, self.node, call)
             case Method.PEER_UPGRADE:
-                tasks.start_soon(answer_upgrade, self.level, self.node, self.address_of, request)
+                call.start(tasks, answer_upgrade, self.level, self.node, self.address_of, call)
             case Method.PEER_ADD | Method.PEER_REMOVE:
-                tasks.start_soon(answer_change, self.node, self.address_of, request)
+                call.start(tasks, answer_change, self.node, self.address_of, call)
             case Method.PEER_MEMBERS:
-                request.reply([int(Code.OK), *self.members().encode()])
+                call.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_DISK_IDS:
-                request.reply([int(Code.OK), *self._forming.disk_ids.encode()])
+                call.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:
                 return False
         return True
@@ -344,6 +354,7 @@ class RaftReplica(Replica):
         for task in (self._transport.run, self._form, self._report_roles, self._scrub.run, self._followers.run):
             tasks.start_soon(task)
         tasks.start_soon(self._watch_members)
+        tasks.start_soon(self._report_health)
         await self.node.run()
 
     async def _ask_disk_ids(self, peer: int) -> list[Any]:
@@ -388,6 +399,19 @@ class RaftReplica(Replica):
                 kind = "leader" if now[0] else "follower"
                 self.on_event({"event": kind, "term": now[1], "leader": now[2]})
             await self.node.role_change()
+
+    async def _report_health(self) -> None:
+        """Log it when this peer begins to refuse writes, and why. A shortage of its own disk is logged where it is found."""
+        before = False
+        while True:
+            await trio.sleep(LOOK_S)
+            node = self.node
+            now = (
+                bool(node.core.state.forked) or node.is_blocked() or (node.core.short_of_space() and not self.shortage)
+            )
+            if now and not before:
+                self.trouble(health(node))
+            before = now
 
     async def stop(self) -> None:
         """See `Replica`."""
