@@ -19,6 +19,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
+from shardkv.raftlog.net.access import HIDDEN
+
 TOML_BYTES = 4 << 20
 TOML_DEPTH = 16
 """Of lists and tables inside each other, and of the parts of a dotted key."""
@@ -178,14 +180,17 @@ def parse_toml(text: str) -> dict[str, Any]:
 
 def without_secrets(text: str) -> str:
     """Text from a user's file, fit for a message. People paste secrets anywhere, and messages go to logs. So each word that
-    may be a part of a token (hex digits) or of a private key (base64) is replaced."""
+    may be a part of a token (hex digits) or of a private key (base64) is replaced. Sizes and IPv6 addresses stay."""
 
     def checked(word: re.Match[str]) -> str:
+        if word[0].isdecimal() and len(word[0]) <= 14:
+            return word[0]
         is_base64 = len(word[0]) >= 24 and word[0].lower() != word[0] != word[0].upper()
-        return "<hidden>" if is_base64 or re.search("(?i)[0-9a-f]{8}", word[0]) else word[0]
+        return HIDDEN if is_base64 or HIDDEN in word[0] or re.search("(?i)[0-9a-f]{8}", word[0]) else word[0]
 
-    in_groups = r"(?i)\b[0-9a-f]{2,}(?:[ :_-][0-9a-f]{2,}){5,}"
-    return re.sub(r"[\w+/]+", checked, re.sub(in_groups, "<hidden>", text))
+    in_groups = r"(?i)\b[0-9a-f]{2,}(?:[ :_-][0-9a-f]{2,}){9,}"
+    # What is left beside hidden digits may be the rest of a token with a typing error.
+    return re.sub(rf"(?:[\w+/]|{re.escape(HIDDEN)})+", checked, re.sub(in_groups, HIDDEN, text))
 
 
 def _lookalike(text: str, message: str) -> str:

@@ -19,7 +19,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from shardkv.raftlog.net.access import TOKEN_BYTES, Token
+from shardkv.raftlog.net.access import HIDDEN, TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_list, address_text, parse_address
 from shardkv.store.directory import sync_directory
 from shardkv.user_files import read_toml, user_path, without_secrets
@@ -131,10 +131,11 @@ class TomlTable:
             path = user_path(text, self.path.parent.resolve())
         except ValueError as error:
             raise self.wrong(key, without_secrets(str(error))) from None
-        # Whoever misses the file would name it. Whole paths may have long ids, such as those of containers.
-        is_secret = "PRIVATE KEY-----" in text or ("/" not in text and re.search("(?i)[0-9a-f]{33}", text))
+        # Whoever misses the file would name it. But names have long ids, too: of containers, or fingerprints of 40 digits.
+        is_bare = "/" not in text and not Path(text).suffix
+        is_secret = "PRIVATE KEY-----" in text or (is_bare and re.search("(?i)[0-9a-f]{41}", text))
         if is_secret and not os.path.lexists(path):
-            raise self.wrong(key, "must be a path, but looks like a token or a private key")
+            raise self.wrong(key, "looks like a token or a private key; if it is a path, begin it with ./")
         return path
 
     def _digits(self, key: str, length: int) -> str:
@@ -243,7 +244,7 @@ def shown(value: Any) -> str:
     try:
         return f"{without_secrets(json.dumps(value, default=str)):.60}"
     except ValueError:  # Python refuses to write an integer with thousands of digits
-        return "<hidden>"
+        return HIDDEN
 
 
 # --- writing ---------------------------------------------------------------------------------------------------------

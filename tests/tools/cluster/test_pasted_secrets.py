@@ -27,6 +27,7 @@ VALUES = (
     f'"""-----BEGIN PRIVATE KEY-----\n{BASE64}\n-----END PRIVATE KEY-----"""',
     f'["tls:{DIGITS}"]',
     f'["{bytes.fromhex(DIGITS).hex(" ")}"]',
+    f'["{bytes.fromhex(DIGITS).hex(":", 2)}"]',
     f'{{ "{DIGITS}" = "a:1" }}',
     f'{{ old = "{DIGITS}" }}',
     DIGITS,
@@ -44,7 +45,7 @@ LINES = (
 
 
 def shows_a_secret(text: str) -> bool:
-    text = text.lower().replace(" ", "")
+    text = text.lower().replace(" ", "").replace(":", "")
     return any(secret[at : at + 6] in text for secret in SECRETS for at in range(len(secret) - 5))
 
 
@@ -101,7 +102,17 @@ def test_in_the_file_of_the_cluster(folder: Path) -> None:
         assert not shows_a_secret(words), (text, words)
 
 
-def test_a_path_with_a_long_id_is_no_secret(folder: Path) -> None:
+@pytest.mark.parametrize("path", [f"/volumes/{DIGITS}/data", f"./{DIGITS}", f"{DIGITS}.pem", f"peer-{DIGITS[:40]}"])
+def test_a_path_with_a_long_id_is_no_secret(folder: Path, path: str) -> None:
     file = folder / "server-0-0.toml"
-    file.write_text(file.read_text().replace('"server-0-0"', f'"/volumes/{DIGITS}/data"'))
-    assert shows_a_secret(str(read_settings(file).directory))
+    file.write_text(file.read_text().replace('"server-0-0"', f'"{path}"'))
+    assert read_settings(file).directory == folder / path
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("map_bytes", "35184372088832"), ("metrics", "2001:db8:85a3:11:22:8a2e:370:7334:9100")]
+)
+def test_a_wrong_size_or_address_is_shown(folder: Path, key: str, value: str) -> None:
+    file = folder / "server-0-0.toml"
+    file.write_text(f'{key} = "{value}"\n{file.read_text()}')
+    assert value in said(lambda: read_settings(file))
