@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from shardkv.places import MANIFEST_FILE
 from shardkv.tools.cli.common import (
     Group,
     dir_option,
@@ -22,7 +23,7 @@ from shardkv.tools.cli.common import (
     told_to_end,
 )
 from shardkv.tools.cli.serve import checked_addresses, setting_options
-from shardkv.tools.cluster.setting_table import fields_of, option_name
+from shardkv.tools.cluster.setting_table import TUNING, fields_of, option_name
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
 
@@ -87,7 +88,7 @@ def up(
     from shardkv.tools.cluster.old_keys import access_lines
 
     with one_line_errors():
-        _check_layout(folder)
+        settings |= _fitting_settings(folder)
         _advise(folder, redis, settings["shards"])
 
     async def work(cluster: Any) -> None:
@@ -165,13 +166,14 @@ def _given(option: str) -> bool:
     return source is not None and source is not click.core.ParameterSource.DEFAULT
 
 
-def _check_layout(folder: Path) -> None:
-    """Refuse an option that does not fit the existing cluster: `up` does not change it."""
+def _fitting_settings(folder: Path) -> dict[str, Any]:
+    """The values of the existing cluster for `TUNING`. Refuse an option that does not fit it: `up` does not change it."""
     from shardkv.tools.cluster.settings import read_manifest
 
     manifest = read_manifest(folder)
     if manifest is None:
-        return
+        return {}
+    tuning = fields_of(manifest, TUNING)
     there = {"ctrl_peers": len(manifest.controllers), **fields_of(manifest)}
     there["groups"] = sum(gid > 0 and group.active for gid, group in manifest.groups.items())
     there["replicas"] = max(len(group.addresses) for gid, group in manifest.groups.items() if gid)
@@ -180,7 +182,9 @@ def _check_layout(folder: Path) -> None:
         if _given(option) and asked != value:
             name = option_name(option) + (f" {asked}" if asked is not True else "")
             made = f"with {value}" if value is not False else "without"
-            fail(f"{name}: the cluster in {folder} was made {made}, and `up` does not change it", USAGE)
+            way = f": set `{option}` in {folder / MANIFEST_FILE}" if option in tuning else ""
+            fail(f"{name}: the cluster in {folder} was made {made}, and `up` does not change it{way}", USAGE)
+    return tuning
 
 
 @click.command()

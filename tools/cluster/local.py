@@ -60,7 +60,7 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
-from shardkv.tools.cluster.setting_table import fields_of, option_name, wrong_option
+from shardkv.tools.cluster.setting_table import TUNING, fields_of, option_name, wrong_option
 from shardkv.tools.cluster.settings import (
     MAX_GROUP_PEERS,
     GroupSpec,
@@ -68,8 +68,10 @@ from shardkv.tools.cluster.settings import (
     need_manifest,
     new_cluster_id,
     read_manifest,
+    read_settings,
     write_manifest,
 )
+from shardkv.tools.cluster.toml_file import SettingsError
 from shardkv.tools.failure import warn
 from shardkv.tools.legacy.names import with_old_members
 
@@ -278,11 +280,20 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if missing:
             sync_directory(self.folder)
             write_manifest(self.folder, manifest)
+        before = {name: self._tuning(name) for name in self.running()}
         for gid in manifest.groups:
             for line in manifest.write_settings(self.folder, gid, self.routes, ("redis",) if layout.redis else ()):
                 warn(line)
+        if stale := [name for name, tuning in before.items() if tuning not in (None, self._tuning(name))]:
+            warn(f"new settings count only after `shardkv peer stop` and `shardkv peer start` of {', '.join(stale)}")
         ignore_in_git(self.folder, quietly=True)  # earlier releases did not
         return manifest
+
+    def _tuning(self, name: str) -> dict[str, object] | None:
+        """What the file of a peer says for `TUNING`. None if it is missing or has a mistake."""
+        with suppress(SettingsError):
+            return fields_of(read_settings(settings_file(self.folder, name)), TUNING)
+        return None
 
     def _check_source(self, manifest: Manifest, layout: Layout) -> None:
         """Raise `ClusterError` unless the cluster gets the keys that it was made for."""

@@ -11,7 +11,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health, raft_config
 from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout, LocalCluster, WrongCall
+from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.members import add_peer
 from shardkv.tools.cluster.new_files import _write_group
 from shardkv.tools.cluster.renewal import renew_controllers
@@ -70,6 +70,28 @@ def test_up_follows_the_file_of_the_cluster_and_keeps_own_values(tmp_path: Path)
     up(tmp_path, redis=6379)
     assert "_ms" not in (tmp_path / "server-1-0.toml").read_text()
     assert "300  # as it was" in (tmp_path / "cluster.toml").read_text()
+
+
+def test_up_names_the_running_peers_that_lack_a_new_value(tmp_path: Path, monkeypatch, capsys) -> None:
+    up(tmp_path)
+    monkeypatch.setattr(LocalCluster, "running", lambda self: ["server-1-1"])
+    up(tmp_path)
+    assert not capsys.readouterr().err
+    edit(tmp_path / "cluster.toml", "join =", "election_timeout_ms = 1000\njoin =")
+    up(tmp_path)
+    assert capsys.readouterr().err.endswith("`shardkv peer start` of server-1-1\n")
+
+
+def test_an_option_of_up_is_judged_by_the_existing_cluster(tmp_path: Path, monkeypatch) -> None:
+    async def start_nothing(self: LocalCluster, layout: Layout) -> UpReport:
+        return UpReport()
+
+    up(tmp_path, **FAR)
+    monkeypatch.setattr(LocalCluster, "up", start_nothing)
+    words = ["up", "--detach", "--dir", str(tmp_path), "--heartbeat-ms"]
+    assert CliRunner().invoke(cli, [*words, "200"]).exit_code == 0
+    done = CliRunner().invoke(cli, [*words, "250"])
+    assert done.exit_code == 2 and f"set `heartbeat_ms` in {tmp_path}/cluster.toml" in done.stderr
 
 
 @pytest.mark.parametrize(
