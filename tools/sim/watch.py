@@ -277,8 +277,8 @@ class WatchedCore(RaftCore):
         config, left_s = self.state.config, self.lease_until() - self._clock()
         if self.state.uses_lease:
             return left_s
-        # Its followers may have shorter time-outs than its own.
-        group = [one.state.config.election_min_s for (gid, _), one in self._watch.latest.items() if gid == self._gid]
+        # Its followers may have shorter time-outs than its own, or have had them before a restart.
+        group = [one.state.config.election_min_s for gid, one in self._watch.cores if gid == self._gid]
         return left_s - (config.election_min_s - min(group, default=config.election_min_s)) * (1 - config.clock_drift)
 
     def _check_lease(self) -> None:

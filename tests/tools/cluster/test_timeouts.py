@@ -182,6 +182,25 @@ def test_a_lease_holds_if_and_only_if_no_follower_has_a_shorter_time_out(restart
         cut_off_a_lease(slowed(USUAL, 6, 1), USUAL, restart=restart)
 
 
+def test_a_leader_without_a_lease_is_not_blamed_when_its_followers_become_slower() -> None:
+    async def body(world: SimWorld) -> None:
+        world._watch = Watch()
+        group = SimGroup(world, 0, 3, KvMachine, config=USUAL)
+        group.start()
+        old = await group.wait_leader()
+        others = [peer for peer in group.names if peer != old]
+        group.peers[old].node.core.state.config = group._config = SLOWEST
+        await trio.sleep(0.3)
+        world.net.isolate(group.names[old], [group.names[peer] for peer in others])
+        await world._until(lambda: set(group.leaders()) - {old}, 0.01)
+        group.crash(*others)
+        group.start(*others)
+        assert group.peers[old].node.core.lease_until() > world.now() + 2 * SLOWEST.heartbeat_s
+        await trio.sleep(2 * SLOWEST.heartbeat_s)
+
+    simulate(body, limit_s=60)
+
+
 def test_a_restarted_peer_is_not_well_before_it_can_take_over() -> None:
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine, config=SLOWEST)
