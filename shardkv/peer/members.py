@@ -29,6 +29,8 @@ from shardkv.store.engine import CannotOpen
 
 ANSWER_S = 1.0
 """How long a peer may take to tell the members."""
+FIND_S = 2.0
+"""The same for a command, which asks only once. The first call to another region takes several long round trips."""
 ATTEMPT_S = 4.0
 """How long a leader may take for a change, before the others are asked too."""
 ADMIT_S = 30.0
@@ -78,14 +80,16 @@ def checked_address(value: Any) -> str:
     return value
 
 
-async def members_at(rpc: RpcClient, gid: int, addresses: Iterable[str]) -> dict[str, GroupMembers]:
+async def members_at(
+    rpc: RpcClient, gid: int, addresses: Iterable[str], timeout_s: float = ANSWER_S
+) -> dict[str, GroupMembers]:
     """What the peers of a group at these addresses say, all asked at once. Those that are silent are left out. So are a
     kvsrv and peers before version 0.4.0."""
     found: dict[str, GroupMembers] = {}
 
     async def ask(address: str) -> None:
         with suppress(CallFailed, CodecError):
-            reply = reply_array(await rpc.call(address, Method.PEER_MEMBERS, [], gid=gid, timeout_s=ANSWER_S))
+            reply = reply_array(await rpc.call(address, Method.PEER_MEMBERS, [], gid=gid, timeout_s=timeout_s))
             if code_in(reply) is Code.OK:
                 found[address] = decode_members(reply[1:])
 
@@ -104,7 +108,7 @@ async def find_members(rpc: RpcClient, gid: int, seeds: Iterable[str]) -> GroupM
     new = list(seeds)
     while new:
         asked.update(new)
-        answers |= await members_at(rpc, gid, new)
+        answers |= await members_at(rpc, gid, new, FIND_S)
         new = sorted({address for one in answers.values() for address in one.addresses.values()} - asked)
     told = sorted((one for one in answers.values() if one.membership.voters), key=lambda one: one.commit)
     if not told:

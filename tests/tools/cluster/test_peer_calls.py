@@ -5,7 +5,10 @@ from contextlib import nullcontext
 import pytest
 import trio
 
+from shardkv.peer.members import GroupMembers
+from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
+from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cluster import peer_calls
 from tests.tools.cli.test_status import THREE, Peers, address, virtually
 
@@ -21,9 +24,11 @@ class FarPeers(Peers):
         for (gid, peer), said in self.said.items():
             said["name"] = f"server-{gid}-{peer}"
 
-    async def call(self, to, method, args, *, timeout_s):
+    async def call(self, to, method, args, *, timeout_s, gid=None):
         with trio.move_on_after(timeout_s):
             await trio.sleep(self.first_s.get(to, 1.2))
+            if method == Method.PEER_MEMBERS:
+                return [0, *GroupMembers(0, 9, Membership((Member(0, 1),)), {0: to}, frozenset()).encode()]
             return await super().call(to, method, args)
         raise CallFailed("no answer", sent=False)
 
@@ -40,6 +45,10 @@ def controllers_at(monkeypatch):
 def test_a_far_leader_is_found():
     named = {f"server-1-{peer}": at for peer, at in enumerate(GROUP)}
     assert virtually(peer_calls.leader_among, FarPeers(), named) == "server-1-0"
+
+
+def test_far_members_are_found():
+    assert virtually(peer_calls.locate_group, FarPeers(), 1, GROUP[:1]).addresses == {0: GROUP[0]}
 
 
 def test_far_peers_name_the_controllers(controllers_at):
