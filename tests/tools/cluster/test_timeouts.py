@@ -11,7 +11,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health, raft_config
 from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout, LocalCluster, WrongCall
+from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.members import add_peer
 from shardkv.tools.cluster.new_files import _write_group
 from shardkv.tools.cluster.renewal import renew_controllers
@@ -70,6 +70,28 @@ def test_up_follows_the_file_of_the_cluster_and_keeps_own_values(tmp_path: Path)
     up(tmp_path, redis=6379)
     assert "_ms" not in (tmp_path / "server-1-0.toml").read_text()
     assert "300  # as it was" in (tmp_path / "cluster.toml").read_text()
+
+
+def test_up_names_the_running_peers_that_lack_a_new_value(tmp_path: Path, monkeypatch, capsys) -> None:
+    up(tmp_path)
+    monkeypatch.setattr(LocalCluster, "running", lambda self: ["server-1-1"])
+    up(tmp_path)
+    assert not capsys.readouterr().err
+    edit(tmp_path / "cluster.toml", "join =", "election_timeout_ms = 1000\njoin =")
+    up(tmp_path)
+    assert capsys.readouterr().err.endswith("`shardkv peer start` of server-1-1\n")
+
+
+def test_an_option_of_up_is_judged_by_the_existing_cluster(tmp_path: Path, monkeypatch) -> None:
+    async def start_nothing(self: LocalCluster, layout: Layout) -> UpReport:
+        return UpReport()
+
+    up(tmp_path, **FAR)
+    monkeypatch.setattr(LocalCluster, "up", start_nothing)
+    words = ["up", "--detach", "--dir", str(tmp_path), "--heartbeat-ms"]
+    assert CliRunner().invoke(cli, [*words, "200"]).exit_code == 0
+    done = CliRunner().invoke(cli, [*words, "250"])
+    assert done.exit_code == 2 and f"set `heartbeat_ms` in {tmp_path}/cluster.toml" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -158,6 +180,25 @@ def test_a_lease_holds_if_and_only_if_no_follower_has_a_shorter_time_out(restart
     cut_off_a_lease(USUAL, SLOWEST, restart=restart)
     with pytest.RaisesGroup(pytest.RaisesExc(InvariantBroken, match="has a lease"), flatten_subgroups=True):
         cut_off_a_lease(slowed(USUAL, 6, 1), USUAL, restart=restart)
+
+
+def test_a_leader_without_a_lease_is_not_blamed_when_its_followers_become_slower() -> None:
+    async def body(world: SimWorld) -> None:
+        world._watch = Watch()
+        group = SimGroup(world, 0, 3, KvMachine, config=USUAL)
+        group.start()
+        old = await group.wait_leader()
+        others = [peer for peer in group.names if peer != old]
+        group.peers[old].node.core.state.config = group._config = SLOWEST
+        await trio.sleep(0.3)
+        world.net.isolate(group.names[old], [group.names[peer] for peer in others])
+        await world._until(lambda: set(group.leaders()) - {old}, 0.01)
+        group.crash(*others)
+        group.start(*others)
+        assert group.peers[old].node.core.lease_until() > world.now() + 2 * SLOWEST.heartbeat_s
+        await trio.sleep(2 * SLOWEST.heartbeat_s)
+
+    simulate(body, limit_s=60)
 
 
 def test_a_restarted_peer_is_not_well_before_it_can_take_over() -> None:
