@@ -32,7 +32,8 @@ class LinkConditions:
     latency_s: tuple[float, float] = (0.0005, 0.002)
     """The shortest and the longest time that a packet takes. Each one has its own; TCP keeps them in order."""
     bytes_per_s: float = float("inf")
-    """The bandwidth, which all connections in this direction share."""
+    """The bandwidth, which all connections in this direction share. Their data waits in one queue, in the order in which it
+    was written, up to the size of each connection's buffers."""
     loss: float = 0.0
     """The share of packets that get lost."""
     duplicate: float = 0.0
@@ -114,6 +115,14 @@ class Network:
     def heal(self) -> None:
         """Remove all cuts."""
         self.mend(set(self._blocked))
+
+    def _swallow(self, source: str, target: str) -> None:
+        """The open connections pass nothing more from one host to another, and neither kernel notices: as behind a proxy
+        that has lost its far side. New connections work."""
+        self._note(f"the connections from {source} to {target} swallow their bytes")
+        for end in self.hosts[self._known(source)]._ends:
+            if end.peer is not None and end.peer.host.name == self._known(target):
+                end.swallowed = True
 
     def _known(self, name: str) -> str:
         if name not in self.hosts:

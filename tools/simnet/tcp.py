@@ -4,7 +4,7 @@ A connection is two `End`s. What one side writes travels as one packet per write
 order. Where a packet is lost or a link is cut, the data waits here and is sent again after 0.2 s, 0.4 s and so on, as
 Linux does; after `GIVE_UP_S`, or `TCP_USER_TIMEOUT`, the sender's side ends with a time-out and the other side knows
 nothing. A program that does not read stops the one that writes: `window` is the most that a connection holds in one
-direction."""
+direction. On a link with a bandwidth, a long write arrives piece by piece."""
 
 from __future__ import annotations
 
@@ -34,6 +34,8 @@ CONNECT_TRIES = 7
 TLS_BLOCK_BYTES = 16 << 10
 """Encrypted data takes the link's time only in whole blocks of this size: the sizes of a TLS handshake's messages vary by
 chance that no seed controls, and the times must not."""
+PIECE_BYTES = 4 << 10
+"""On a link with a bandwidth, other data arrives in pieces of this size."""
 
 FIN, RESET = b"FIN", b"RESET"
 """The end of the data, and the end of the connection, among the packets on their way; told from data by identity."""
@@ -114,6 +116,8 @@ class End(Waitable):
         self.closed = False
         self.write_ended = self.read_ended = False
         """This side has sent its end of the data; it has got the other side's."""
+        self.swallowed = False
+        """Something on the way acknowledges what this side sends, and passes nothing on."""
         self._reads_no_more = False
         """The program has shut down reading. What arrives can still be read, but reading never waits."""
         self.unread = 0
@@ -227,7 +231,7 @@ class End(Waitable):
         if room <= 0:
             would_block()
         taken = bytes(data if len(data) <= room else data[:room])
-        if taken:
+        if taken and not self.swallowed:
             self.unread += len(taken)
             self._send_data(taken)
             self.host._moments.sent()
@@ -341,9 +345,15 @@ class End(Waitable):
         return self.peer
 
     def _transmit(self, packet: bytes) -> None:
-        self._in_flight.append(packet)
-        if not self._stalled:
-            self._fly(packet)
+        if self.swallowed:
+            return
+        pieces, size = [packet], TLS_BLOCK_BYTES if self._tls else PIECE_BYTES
+        if len(packet) > size and self.net._between(self.host, self._other.host).bytes_per_s != float("inf"):
+            pieces = [packet[at : at + size] for at in range(0, len(packet), size)]
+        for piece in pieces:
+            self._in_flight.append(piece)
+            if not self._stalled:
+                self._fly(piece)
 
     def _fly(self, packet: bytes) -> None:
         net, target = self.net, self._other.host
@@ -410,7 +420,7 @@ class End(Waitable):
         other = self._other
 
         def arrives() -> None:
-            if self.net.reaches(self.host, other.host):
+            if self.net.reaches(self.host, other.host) and not self.swallowed:
                 self.net._trace.add("reset", self.net._clock.now, self.label, other.label)
                 other._was_reset()
 

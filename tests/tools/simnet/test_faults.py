@@ -295,7 +295,7 @@ def test_bandwidth_and_latency_take_their_time() -> None:
         got = 0
         while got < 50_000:
             got += len(await stream.receive_some())
-        assert 1.2 <= world.now() - began < 1.3  # 0.1 s and 0.5 s, each way
+        assert 0.7 <= world.now() - began < 0.8  # 0.1 s each way; the echo begins with the first piece of the 0.5 s
 
     play(main, conditions=LinkConditions(latency_s=(0.1, 0.1), bytes_per_s=100_000))
 
