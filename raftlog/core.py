@@ -180,6 +180,18 @@ class RaftCore:
         self.state.at(now)
         failover.on_unreachable(self.state, peer, now)
 
+    def moving(self, peer: PeerId, now: float) -> None:
+        """Call this when a part of a long message to or from a peer has arrived. Heartbeats or their replies wait behind
+        it, so the peer's silence does not count. This only postpones time-outs: it confirms no read, extends no lease and
+        commits nothing."""
+        state = self.state
+        role = state.role
+        if isinstance(role, Leader) and peer in role.progress:
+            role.progress[peer].moved = now
+        elif isinstance(role, Follower) and role.leader == peer:
+            state.leader_heard = now
+            state.reset_election_timer(max(now, role.idle_until))
+
     # --- messages ------------------------------------------------------------------------------------------------
 
     def step(self, envelope: Envelope, now: float) -> None:

@@ -222,7 +222,7 @@ def keep_from(state: CoreState, now: float) -> int:
         held = progress.match or state.keep_from
         if progress.snapshot_at is not None:
             wanted.append(progress.snapshot_at)
-        elif now - progress.heard <= state.config.lag_s and held >= state.sendable_after:
+        elif now - max(progress.heard, progress.moved) <= state.config.lag_s and held >= state.sendable_after:
             wanted.append(max(held, 1))
     return min(wanted)
 
@@ -432,11 +432,12 @@ def hedge(state: CoreState, leader: Leader, now: float) -> None:
 
 def has_quorum(state: CoreState, leader: Leader, now: float) -> bool:
     """Whether this peer has heard a majority within `election_max_s`, itself included. The silence of an idle group does
-    not count."""
+    not count, nor that of a peer to which bytes are moving."""
     members, longest_s = state.log.membership, state.config.election_max_s
     heard = int(state.me in members.voting)
     for peer, progress in leader.progress.items():
-        if progress.counts and now - progress.heard <= longest_s and peer in members.voting:
+        is_alive = now - progress.heard <= longest_s or now - progress.moved <= longest_s
+        if progress.counts and is_alive and peer in members.voting:
             heard += 1
     return heard >= members.quorum or now - leader.idle_until <= longest_s
 

@@ -43,7 +43,7 @@ class NodeLimits:
     flush_idle_s: float = 2.0
     """Effects are flushed after this time at the latest. docs/decisions.md says what other values cost."""
     snapshot_retry_s: float = 0.5
-    """A chunk of a snapshot is sent again if there is no reply in this time."""
+    """A chunk of a snapshot is sent again if there is no reply in this time, and no bytes move to the peer."""
     snapshot_patience_s: float = 10.0
     """A transfer fails if nothing has moved for this long."""
     snapshot_age_s: float = 120.0

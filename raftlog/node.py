@@ -233,7 +233,7 @@ class Node:
         self.log = log
         self.transport = transport
         transport.on_broken = lambda peer: self._end_idle()
-        transport.on_unreachable = self._unreachable
+        transport.on_unreachable, transport.on_moving = self._unreachable, self._moving
         self.incarnation = incarnation
         self.clock = clock
         self.wall_ms = wall_ms
@@ -312,6 +312,10 @@ class Node:
         """See `RaftCore.unreachable`."""
         self.core.unreachable(peer, self.clock())
         self._ring()
+
+    def _moving(self, peer: PeerId) -> None:
+        """See `RaftCore.moving`."""
+        self.core.moving(peer, self.clock())
 
     async def role_change(self) -> None:
         """See `ReplicatedStateMachine.role_change`."""

@@ -481,13 +481,11 @@ class SnapshotSender:
             data, last = reader.chunk(after)
             crc = zlib.crc32(data)
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
-            self._moved = trio.Event()
             SEND.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
-            with trio.move_on_after(limits.snapshot_retry_s) as waited:
-                await self._moved.wait()
+            has_moved = await self._wait_for_reply(peer)
             now = trio.current_time()
-            if not waited.cancelled_caught:
+            if has_moved:
                 moved = now
                 sent += len(data)
             if now - moved > limits.snapshot_patience_s or (self._reply is not None and self._reply.installed):
@@ -510,6 +508,21 @@ class SnapshotSender:
                     f"the snapshot for peer {peer} was cancelled: state/ has too little free space while it is being read"
                 )
                 return
+
+    async def _wait_for_reply(self, peer: PeerId) -> bool:
+        """Wait until the next chunk is due, or the same one again. Returns whether the peer gave any sign. While bytes
+        move to it, the chunk is on its way, and a reply that asks for it again is one to an earlier copy."""
+        node, before, has_moved = self._node, self._reply, False
+        while True:
+            self._moved = trio.Event()
+            with trio.move_on_after(node.limits.snapshot_retry_s):
+                await self._moved.wait()
+                has_moved = True
+            role = node.core.state.role
+            progress = role.progress.get(peer) if isinstance(role, Leader) else None
+            if self._reply != before or not progress or node.clock() - progress.moved > node.limits.snapshot_retry_s:
+                return has_moved
+            has_moved = True
 
     def _takes_room(self, used_bytes: int) -> bool:
         """state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow much

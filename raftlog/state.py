@@ -189,6 +189,8 @@ class Progress:
     """The probe without a reply. Nothing else is sent meanwhile."""
     heard: float = float("-inf")
     """When the peer was last heard."""
+    moved: float = float("-inf")
+    """When a part of a long message to or from it has last arrived (`RaftCore.moving`)."""
     counts: bool = True
     no_space: bool | None = None
     """Its disk or map is nearly full. None until the peer has told."""

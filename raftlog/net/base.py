@@ -125,6 +125,8 @@ class Transport(Protocol):
     on_unreachable: Callable[[int], None]
     """Called after that for each of the next `REDIALS_TOLD` dials that is refused or closed without an answer. A peer
     that answers is not unreachable, even if it says no. Neither is one that is silent."""
+    on_moving: Callable[[int], None]
+    """Called while a long message to or from another peer is on its way, whenever some of it has arrived."""
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """Send a batch. Messages that cannot be sent soon are dropped."""
@@ -132,7 +134,10 @@ class Transport(Protocol):
 
 
 class RpcClient(Protocol):
-    """Calls servers by their address: "host:port", or a name in simulations."""
+    """Calls servers by their address: "host:port", or a name in simulations.
+
+    A client that loses a request only together with its connection also has `is_moving`, as `TcpRpcClient`.
+    """
 
     requests_sent: int
 
@@ -148,7 +153,8 @@ class RpcClient(Protocol):
     ) -> Any:
         """The reply's body. `gid` is the group that is meant; without it a server answers only calls about itself. Raises
         `CallFailed`, and `WrongServer` if another cluster's or group's server is there. Cancellable at any time; the request
-        may then still take effect. With `keep` a time-out raises `StillOut`."""
+        may then still take effect. With `keep` a time-out raises `StillOut`. The time-out is for silence: it begins again
+        while bytes move for which the call may be waiting."""
         ...
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:

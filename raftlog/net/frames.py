@@ -48,7 +48,9 @@ MAX_CALL = 1 << 64
 MAX_ITEM_BYTES = MAX_FRAME_BYTES - 16
 """The longest message, request or reply: it must fit into a frame of its own."""
 BATCH_BYTES = 4 << 20
-"""A batch is cut into frames of about this size."""
+"""A batch is cut into frames of about this size at most."""
+SENT_BYTES = 128 << 10
+"""Connections cut theirs shorter, because nothing in a frame counts before all of it has arrived."""
 BATCH_ITEMS = 4096
 """The most messages, requests or replies in a frame. 8 MiB of the smallest requests would take a second to process."""
 REQUEST_ITEMS = 1 << 13
@@ -124,12 +126,15 @@ class Hello:
     """The version that the server has chosen."""
     address: str = ""
     """Where a peer listens. Programs before version 0.4.0 neither send nor read it."""
+    signs: bool = False
+    """The caller asks for signs of life (`life`)."""
 
     def encode(self) -> bytes:
         """As a frame."""
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
         row = [MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]
-        return frame(dumps([*row, self.address] if 0 < len(self.address.encode()) <= MAX_ADDRESS_BYTES else row))
+        address = self.address if len(self.address.encode()) <= MAX_ADDRESS_BYTES else ""
+        return frame(dumps([*row, address, True] if self.signs else [*row, address] if address else row))
 
 
 def decode_hello(body: bytes) -> Hello:
@@ -147,7 +152,12 @@ def decode_hello(body: bytes) -> Hello:
     if gid is None and kind == Kind.PEER:
         raise FrameError("no handshake: a peer names its group")
     address = row[11] if row[11:] and type(row[11]) is str else ""
-    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address)
+    signs = _is_true(row, 12)
+    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address, signs)
+
+
+def _is_true(row: list[Any], place: int) -> bool:
+    return len(row) > place and row[place] is True
 
 
 def common_version(offered: Any, own: tuple[int, int] = PROTOCOLS) -> int:
@@ -168,11 +178,15 @@ class Welcome:
     nonce: bytes = b""
     proof: bytes = b""
     limits: FrameLimits = PROTOCOL_LIMITS
+    signs: bool = False
+    """The caller has asked for signs of life, and will get them."""
 
     def encode(self, protocol: int = PROTOCOLS[1]) -> bytes:
         """As a frame. `protocol` is the version that was chosen."""
         version = 0 if self.answer is Answer.WRONG_PROTOCOL else protocol
         row = [MAGIC, version, int(self.answer), self.reason[:200], self.cluster, self.nonce, self.proof]
+        if self.signs:
+            return frame(dumps([*row, list(self.limits), True]))
         return frame(dumps(row if self.limits == PROTOCOL_LIMITS else [*row, list(self.limits)]))
 
 
@@ -190,14 +204,16 @@ def decode_welcome(body: bytes) -> Welcome:
         raise FrameError("no answer to a handshake")
     if answer == Answer.WELCOME and row[1] not in range(PROTOCOLS[0], PROTOCOLS[1] + 1):
         raise FrameError(f"the server chose protocol {shown(row[1])}, which was not offered")
-    known = answer in tuple(Answer)
-    return Welcome(Answer(answer) if known else Answer.REFUSED, reason, cluster, nonce, proof, _limits(row[7:]))
+    known = Answer(answer) if answer in tuple(Answer) else Answer.REFUSED
+    return Welcome(known, reason, cluster, nonce, proof, _limits(row[7:]), _is_true(row, 8))
 
 
 def _limits(rest: list[Any]) -> FrameLimits:
     match rest:
         case [[int(size_bytes), int(items)], *_] if size_bytes >= LOWEST_FRAME_BYTES and items >= 1:
-            return FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, BATCH_ITEMS))
+            limits = FrameLimits(min(size_bytes, MAX_FRAME_BYTES), min(items, BATCH_ITEMS))
+            if limits != PROTOCOL_LIMITS:  # which senders know by its identity
+                return limits
     return PROTOCOL_LIMITS
 
 
@@ -237,6 +253,11 @@ class Deframer:
     def wanted(self) -> int:
         """The length of the incomplete frame, as far as it is known."""
         return self._wanted
+
+    @property
+    def in_a_frame(self) -> bool:
+        """Whether a frame has begun to arrive, and is incomplete."""
+        return bool(self._buffer)
 
     @property
     def missing(self) -> int:
@@ -280,9 +301,12 @@ def encode_message_bytes(message: Message) -> bytes:
     return dumps(encode_message(message))
 
 
-def encode_batch(encoded: Sequence[bytes], limits: FrameLimits = PROTOCOL_LIMITS) -> list[bytes]:
+def encode_batch(
+    encoded: Sequence[bytes], limits: FrameLimits = PROTOCOL_LIMITS, most_bytes: int = BATCH_BYTES
+) -> list[bytes]:
     """Frames that hold these encoded messages, requests or replies, in order. Each is at most `limits.item_bytes`."""
-    most_bytes = BATCH_BYTES if limits is PROTOCOL_LIMITS else min(BATCH_BYTES, limits.item_bytes)
+    if limits is not PROTOCOL_LIMITS:
+        most_bytes = min(most_bytes, limits.item_bytes)
     frames = []
     batch: list[bytes] = []
     size = 0

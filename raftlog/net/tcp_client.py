@@ -15,7 +15,7 @@ from functools import partial
 from itertools import count
 from random import Random
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import trio
@@ -38,8 +38,10 @@ from shardkv.raftlog.net.base import (
 )
 from shardkv.raftlog.net.frames import (
     AT_WORK,
+    MAX_HANDSHAKE_BYTES,
     MAX_ITEM_BYTES,
     PROTOCOL_LIMITS,
+    SENT_BYTES,
     Answer,
     Deframer,
     Hello,
@@ -49,8 +51,12 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
+from shardkv.raftlog.net.life import SILENT, Silence
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, HandshakeRefused, Outbox, Troubles, dial
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
+
+if TYPE_CHECKING:
+    from shardkv.raftlog.net.tcp_server import TcpServer
 
 BACKOFF_S = (0.02, 0.5)
 """The first and the longest pause before a peer is dialled again. The actual pause is random, at least half as long."""
@@ -71,6 +77,7 @@ class _Link:
         self.scope = trio.CancelScope()
         self.failures = 0
         self.connected = False
+        self.silence = Silence()
         self.redials = 0
         """So many more failed dials go to `on_unreachable`."""
 
@@ -93,6 +100,8 @@ class TcpTransport:
         self.on_trouble: Callable[[str], None] = lambda text: None
         self.on_broken: Callable[[int], None] = lambda peer: None
         self.on_unreachable: Callable[[int], None] = lambda peer: None
+        self.on_moving: Callable[[int], None] = lambda peer: None
+        self._tell_clients: Callable[[], None] = lambda: None
         self.address = ""
         """Where this peer listens, as it tells the others."""
         self._troubles = Troubles(lambda text: self.on_trouble(text))
@@ -104,6 +113,12 @@ class TcpTransport:
         self._token = token
         self._links = {peer: _Link(address) for peer, address in peers.items() if peer != me}
         self._nursery: trio.Nursery | None = None
+
+    def use_port(self, port: TcpServer) -> None:
+        """This is where the same peer listens. What arrives there slowly goes to `on_moving`. Its clients are told while
+        messages leave slowly, because their writes and reads wait for those."""
+        port.on_moving = lambda peer: self.on_moving(peer)
+        self._tell_clients = port.say_at_work
 
     def set_address(self, peer: int, address: Address) -> None:
         """Use this address for the peer from now on. It may be a new peer."""
@@ -130,7 +145,7 @@ class TcpTransport:
     def send(self, envelopes: Sequence[Envelope]) -> None:
         """See `Transport.send`. A message shared by several envelopes is encoded once."""
         encoded: dict[int, bytes] = {}
-        touched: dict[int, Outbox] = {}
+        touched: dict[_Link, Outbox] = {}
         self.messages_sent += len(envelopes)
         for _, to, message in envelopes:
             if isinstance(message, PeerRequest):
@@ -145,9 +160,10 @@ class TcpTransport:
                 self._troubles(f"a {type(message).__name__} of {len(data)} bytes is dropped: above {MAX_ITEM_BYTES}")
                 continue
             link.outbox.put(data)  # without room it is dropped: the core sends again what is not answered
-            touched[to] = link.outbox
-        for outbox in touched.values():
+            touched[link] = link.outbox
+        for link, outbox in touched.items():
             outbox.flush()
+            link.silence.asked.set()
 
     async def run(self) -> None:
         """Keep connections to all other peers. Runs for ever; call it once."""
@@ -174,12 +190,12 @@ class TcpTransport:
             pause_s = BACKOFF_S[0] if link.scope.cancelled_caught else min(2 * pause_s, longest_s)
 
     async def _use(self, peer: int, link: _Link) -> bool:
-        """Connect once, and send messages until the connection breaks. Returns whether there was a connection."""
+        """Connect once, and send messages until the connection ends. Returns whether there was one, and it broke."""
         where = address_text(link.address)
         outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
         try:
             hello = Hello(Kind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer, address=self.address)
-            stream, _ = await dial(link.address, hello, self._token)
+            stream, welcome = await dial(link.address, replace(hello, signs=True), self._token)
         except HandshakeRefused as refused:
             self._troubles(f"peer {peer} at {where} refused this one: {refused}")
             link.redials = 0
@@ -197,19 +213,32 @@ class TcpTransport:
             self._troubles(f"peer {peer} at {where} is reached again")
         link.failures, link.connected = 0, True
         outbox.bytes_max = LINK_BYTES_MAX
-        async with stream, trio.open_nursery() as nursery:
-            nursery.start_soon(_watch, stream, nursery.cancel_scope)
+        silence, is_silent = link.silence, False
+
+        async def write() -> None:
             with suppress(trio.BrokenResourceError):
                 await outbox.write_to(stream)
             nursery.cancel_scope.cancel()
-        return True
 
+        async with stream, trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            nursery.start_soon(self._read_signs, peer, stream, silence, nursery.cancel_scope)
+            await (silence.wait() if welcome.signs else trio.sleep_forever())
+            self._troubles(f"peer {peer} at {where} is dialled again: {SILENT}")
+            is_silent, link.redials = True, 0  # it may live, so this is no reason for a fast fail-over
+            nursery.cancel_scope.cancel()
+        return not is_silent
 
-async def _watch(stream: Stream, scope: trio.CancelScope) -> None:
-    """Cancel `scope` when the other side closes the connection. Peers send nothing back, so any data ends it as well."""
-    with suppress(trio.BrokenResourceError):
-        await stream.receive_some(1)
-    scope.cancel()
+    async def _read_signs(self, peer: int, stream: Stream, silence: Silence, scope: trio.CancelScope) -> None:
+        """Cancel `scope` when the other side closes the connection, or sends what is no sign of life."""
+        deframer = Deframer(MAX_HANDSHAKE_BYTES)
+        with suppress(trio.BrokenResourceError, CodecError):
+            while data := await stream.receive_some(RECEIVE_BYTES):
+                silence.heard = True
+                if any((AT_WORK, None) in decode_replies(body) for body in deframer.feed(bytes(data))):
+                    self.on_moving(peer)
+                    self._tell_clients()
+        scope.cancel()
 
 
 # --- calls -----------------------------------------------------------------------------------------------------------
@@ -219,9 +248,11 @@ WINDOW_BYTES = 4 << 20
 SMALL_BYTES = 4 << 10
 """Smaller requests do not wait for room, nor behind requests that do."""
 BULK_BYTES = 64 << 10
-"""While a longer frame arrives, the other calls have more time."""
-SLOWEST_BYTES_PER_S = 2 << 20
-"""The more bytes are being sent, the more time a request has."""
+"""After a longer frame has arrived, the other calls have more time: their replies were behind it."""
+PACKET_BYTES = 1 << 10
+"""They also have while a longer frame is incomplete."""
+MOVING_S = 0.5
+"""For so long after that, or after the server has said that it is at work, no call is late."""
 _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: WrongServer, Answer.DENIED: Denied}
 
 
@@ -277,8 +308,11 @@ class _Connection:
         self._out_bytes = 0
         self._heard = self._busy = float("-inf")
         """When data arrived last, and when it was part of a long reply or said that the server is working."""
+        self.silence = Silence()
         self.wake = trio.Event()
         self.closed = False
+        self.why = ""
+        """Why it is closed."""
         self.forked = False
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
@@ -312,7 +346,9 @@ class _Connection:
                 call = self.calls[number]
                 call.out_bytes = size
                 if not call.firm:
-                    call.deadline = max(call.deadline, now + call.timeout_s + self._out_bytes / SLOWEST_BYTES_PER_S)
+                    call.deadline = max(call.deadline, now + call.timeout_s)
+        if taken:
+            self.silence.asked.set()
         if len(taken) == len(self.unsent):
             self.unsent.clear()
         else:
@@ -360,7 +396,7 @@ class _Connection:
         server answers anything, and sent ones as long as it is working on them or on earlier ones."""
         for number, call in [(number, call) for number, call in self.calls.items() if call.deadline <= now]:
             unsent = number in self.unsent
-            until = (self._heard if unsent else self._busy) + call.timeout_s
+            until = self._heard + call.timeout_s if unsent else self._busy + max(call.timeout_s, MOVING_S)
             if until > now and not call.firm:
                 call.deadline = until
                 continue
@@ -375,23 +411,33 @@ class _Connection:
 
     def heard(self, now: float, *, busy: bool) -> None:
         """Data arrived. `busy`: it was part of a long reply."""
-        self._heard = now
+        self._heard, self.silence.heard = now, True
         if busy:
             self._busy = now
+
+    def is_moving(self, now: float) -> bool:
+        """See `TcpRpcClient.is_moving`."""
+        return now < self._busy + MOVING_S
+
+    async def close_if_silent(self) -> None:
+        """End the connection when a server that has promised signs of life gives none."""
+        await self.silence.wait(lambda: self.calls)
+        self.close(SILENT)
+        self.scope.cancel()
 
     def replies_in(self, data: bytes, now: float) -> list[tuple[int, Any]]:
         """Data arrived. Returns the number and the body of each reply that it completes. Raises `CodecError`."""
         bodies = self._deframer.feed(data)
         if len(bodies) == 1:
-            self.heard(now, busy=len(bodies[0]) > BULK_BYTES or self._deframer.wanted > BULK_BYTES)
+            self.heard(now, busy=len(bodies[0]) > BULK_BYTES or self._deframer.wanted > PACKET_BYTES)
             return decode_replies(bodies[0])
-        self.heard(now, busy=max([self._deframer.wanted, *map(len, bodies)]) > BULK_BYTES)
+        self.heard(now, busy=self._deframer.wanted > PACKET_BYTES or any(len(body) > BULK_BYTES for body in bodies))
         return [reply for body in bodies for reply in decode_replies(body)]
 
     def answered(self, number: int, body: Any) -> None:
         """Handle a reply. The caller may be gone. A reply to a request that was not sent is ignored."""
         if number == AT_WORK:
-            self._busy = self._heard
+            self._busy = self._heard if body is None else self._busy
             return
         call = None if number in self.unsent else self._remove(number)
         if call is not None:
@@ -399,7 +445,7 @@ class _Connection:
 
     def close(self, why: str, failure: Callable[[str], CallFailed] | None = None) -> None:
         """Fail all calls, because there is no connection. `failure` makes their error, if the handshake has failed."""
-        self.closed = True
+        self.closed, self.why = True, self.why or why
         calls, self.calls = self.calls, {}
         for number, call in calls.items():
             text = f"{self.address}: {why}"
@@ -424,8 +470,8 @@ class TcpRpcClient:
     """See `RpcClient`. Use it as `async with TcpRpcClient() as rpc`. At the end of the block, calls without a reply
     fail.
 
-    There is one connection for each address and group. The first call makes it. If it breaks, all of its calls fail,
-    and the next call makes a new one. After a fork, the child process makes its own connections.
+    There is one connection for each address and group. The first call makes it. If it breaks or gives no sign of life,
+    all of its calls fail, and the next call makes a new one. After a fork, the child process makes its own connections.
 
     If an address is a key of `routes`, its value is dialled instead. Without a `cluster_id`, the client accepts the
     cluster of the first server that answers, and from then on no other. `requests_sent` counts the requests that were
@@ -518,7 +564,13 @@ class TcpRpcClient:
     def resume(self, connection: _Connection, number: int, call: _Call, timeout_s: float, keep: bool) -> Awaitable[Any]:
         """Wait as `call` does, for a request that was queued or sent before."""
         call.keep = keep
-        return self._reply(connection, number, call, timeout_s + connection._out_bytes / SLOWEST_BYTES_PER_S)
+        connection.silence.asked.set()
+        return self._reply(connection, number, call, timeout_s)
+
+    def is_moving(self, address: str, gid: int | None) -> bool:
+        """Whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not lost."""
+        connection = self._connections.get((address, gid))
+        return connection is not None and connection.is_moving(trio.current_time())
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:
         call.timeout_s, call.deadline = timeout_s, trio.current_time() + timeout_s
@@ -544,7 +596,7 @@ class TcpRpcClient:
         try:
             with connection.scope:
                 address = self._routes.get(connection.address, connection.address)
-                hello = Hello(Kind.CLIENT, self._cluster, connection.gid)
+                hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True)
                 stream, welcome = await dial(parse_address(address), hello, self._token)
                 cluster, connection.limits = welcome.cluster, welcome.limits
                 self._cluster = self._cluster or cluster
@@ -554,7 +606,7 @@ class TcpRpcClient:
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
-                await self._talk(connection, stream)
+                await self._talk(connection, stream, welcome.signs)
         except HandshakeRefused as refused:
             why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer)
         except WrongCertificate as error:
@@ -567,8 +619,10 @@ class TcpRpcClient:
         finally:
             connection.close(why, failure)
 
-    async def _talk(self, connection: _Connection, stream: Stream) -> None:
+    async def _talk(self, connection: _Connection, stream: Stream, signs: bool) -> None:
         async with stream, trio.open_nursery() as nursery:
+            if signs:
+                nursery.start_soon(connection.close_if_silent)
             nursery.start_soon(self._receive, connection, stream, nursery.cancel_scope)
             with suppress(trio.BrokenResourceError):
                 await self._send(connection, stream)
@@ -580,7 +634,7 @@ class TcpRpcClient:
                 connection.wake = trio.Event()
                 await connection.wake.wait()
             self.requests_sent += len(batch)
-            await stream.send_all(b"".join(encode_batch(batch, connection.limits)))
+            await stream.send_all(b"".join(encode_batch(batch, connection.limits, SENT_BYTES)))
 
     async def _receive(self, connection: _Connection, stream: Stream, scope: trio.CancelScope) -> None:
         why = "the connection was closed"

@@ -16,6 +16,7 @@ from shardkv.raftlog.net.access import NONCE_BYTES, Token, caller_proof, server_
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.frames import (
     MAX_HANDSHAKE_BYTES,
+    SENT_BYTES,
     Answer,
     Deframer,
     FrameError,
@@ -204,7 +205,7 @@ class Outbox:
             self._wake.set()
 
     def _taken(self) -> bytes:
-        data = b"".join(encode_batch(self._items))
+        data = b"".join(encode_batch(self._items, most_bytes=SENT_BYTES))
         if self._seal is not None:
             data = self._seal(data)
         self._items.clear()

@@ -27,7 +27,6 @@ from shardkv.raftlog.net.access import NONCE_BYTES, Access, Role, is_proven, ser
 from shardkv.raftlog.net.address import Address, address_text
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.frames import (
-    AT_WORK,
     BATCH_ITEMS,
     LOWEST_FRAME_BYTES,
     MAX_FRAME_BYTES,
@@ -46,9 +45,11 @@ from shardkv.raftlog.net.frames import (
     decode_hello,
     decode_messages,
     decode_requests,
+    encode_batch,
     encode_reply,
     in_parts,
 )
+from shardkv.raftlog.net.life import ALIVE, MOVING, SIGN_S, Arrivals
 from shardkv.raftlog.net.newcomers import STRANGER, Newcomer, Newcomers
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Outbox, Troubles, receive, tune
 from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
@@ -80,7 +81,7 @@ OTHERS_S = 5.0
 LARGE_BYTES = 64 << 10
 """A client with more bytes than this in unanswered requests is told that the server is working on them ..."""
 AT_WORK_S = 0.2
-"""... at most this often, whenever a request of that size is answered."""
+"""... at most this often, whenever a request of that size is answered, or long messages move to a peer."""
 PILED_BYTES = 512 << 10
 """Replies to writes cannot be postponed. A client that is behind with reading may always get this many bytes of them."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
@@ -274,6 +275,9 @@ class _Client:
         self.outbox = Outbox(limits.unread_bytes_max)
         self.outstanding = 0
         self.outstanding_bytes = 0
+        self.resting = 0
+        self.arrivals = Arrivals() if hello.signs else None
+        """None if it has not asked for signs of life."""
         self.queued = False
         """It has sent something that waits for its token's turn."""
         self.heard_at = trio.current_time()
@@ -305,21 +309,19 @@ class _Client:
             return
         self.take(-1, -size)
         self._moved.set()
-        if not self.closed and self._send(number, body, size):
-            self._counts.fresh.append(came)
-
-    def say_at_work(self) -> None:
-        """Tell the client that its requests are being worked on."""
-        if not self.closed:
-            self._send(AT_WORK, None, 0)
-
-    def _send(self, number: int, body: Any, size: int) -> bool:
-        """Queue a reply. If that is impossible, close the connection and return False."""
         try:
-            data = encode_reply(number, body)
+            if not self.closed and self._send(encode_reply(number, body), size):
+                self._counts.fresh.append(came)
         except CodecError as error:
             self.cut(f"a reply can't be sent: {error}")
-            return False
+
+    def say(self, sign: bytes) -> None:
+        """Give a sign of life."""
+        if not self.closed:
+            self._send(sign, 0)
+
+    def _send(self, data: bytes, size: int) -> bool:
+        """Queue a reply. If that is impossible, close the connection and return False."""
         self._piled_bytes = self._piled_bytes + len(data) if self.outbox.size_bytes and self.full else 0
         if self._piled_bytes > PILED_BYTES and self._token_keeps_too_much():
             self.cut("too many replies are unread, and its token has the most", about="unread")
@@ -383,6 +385,7 @@ class _Client:
     def rest(self, size: int, *, resting: bool) -> None:
         """See `Request.rest`."""
         if not self._left:
+            self.resting += 1 if resting else -1
             self.take(-1 if resting else 1, -size if resting else size)
             self._moved.set()
 
@@ -484,6 +487,8 @@ class TcpServer:
         """The handshakes of the peers that are connected, the newest last."""
         self.on_peer: Callable[[int, str], None] = lambda peer, address: None
         """Called when a peer of the group has connected, with the address that it names, or ""."""
+        self.on_moving: Callable[[int], None] = lambda peer: None
+        """See `Transport.on_moving`."""
         self.is_stranger: Callable[[int, int], bool] = lambda peer, incarnation: False
         """Whether this peer belongs to another group of the same name."""
         self.members: Callable[[], object] = object
@@ -526,6 +531,7 @@ class TcpServer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._flush_answers)
             nursery.start_soon(self._close_idle)
+            nursery.start_soon(self._show_life)
             await trio.serve_listeners(self._connection, listeners)
 
     async def _close_idle(self) -> None:
@@ -537,10 +543,17 @@ class TcpServer:
                     self.counts.cut["idle"] += 1
                     client.limit_time(since)
 
+    async def _show_life(self) -> None:
+        while True:
+            await trio.sleep(SIGN_S)
+            for client in self._open:
+                if client.arrivals and (client.outstanding or client.resting or client.queued):
+                    client.say(ALIVE)
+
     def _note_answered(self, client: _Client, size: int) -> None:
         self._answered[client] = None
         if size >= LARGE_BYTES:
-            self._large_answered()
+            self.say_at_work()
         if not self._giving:
             self._flush.set()
 
@@ -560,15 +573,15 @@ class TcpServer:
             self._flush = trio.Event()
             self.flush()
 
-    def _large_answered(self) -> None:
-        """Tell all clients with large or queued requests that the server is working on them. Otherwise they would time out
-        and send them again, which takes even longer."""
+    def say_at_work(self) -> None:
+        """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and send
+        them again, which takes even longer."""
         now = trio.current_time()
         if now >= self._say_at_work_from:
             self._say_at_work_from = now + AT_WORK_S
             for client in self._open:
-                if client.outstanding_bytes >= LARGE_BYTES or client.queued:
-                    client.say_at_work()
+                if client.outstanding_bytes >= LARGE_BYTES or client.queued or (client.arrivals and client.outstanding):
+                    client.say(MOVING)
 
     def status(self) -> dict[str, Any]:
         """The key `port` of PEER_STATUS (`shardkv.peer.status`)."""
@@ -714,17 +727,17 @@ class TcpServer:
         body = await _next_frame(stream, deframer)
         if body is None:
             return None
-        role, protocol = Role.PEER if self._access is None else Role.NOBODY, PROTOCOLS[1]
+        role, protocol, signs = Role.PEER if self._access is None else Role.NOBODY, PROTOCOLS[1], False
         try:
             hello = decode_hello(body)
-            protocol = hello.protocol
+            protocol, signs = hello.protocol, hello.signs
             if self._access is not None and (found := self._access.find(hello.token)) is not None:
                 newcomer.set_token(hello.token)
                 role = found[1] if await _proves(stream, deframer, body, found[0]) else Role.NOBODY
             answer, reason = self._answer(hello, role)
         except WrongProtocol as error:
             answer, reason = Answer.WRONG_PROTOCOL, str(error)
-        told = Welcome(answer, reason, self._cluster, limits=self._limits.frames_of(role))
+        told = Welcome(answer, reason, self._cluster, limits=self._limits.frames_of(role), signs=signs)
         await stream.send_all((told if role else Welcome(answer, reason)).encode(protocol))
         if answer is Answer.WELCOME:
             return hello, role
@@ -786,18 +799,24 @@ class TcpServer:
     async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
         assert self._envelopes is not None
         checked: object = None
+        arrivals, alive_at = Arrivals(), -math.inf
         while data := await receive(stream):
             try:
                 batch = [Envelope(hello.sender, self._me, m) for b in deframer.feed(data) for m in decode_messages(b)]
             except CodecError as error:
                 raise FrameError(f"peer {hello.sender}: {error}") from error
-            if not batch:
-                continue
             if (members := self.members()) != checked:  # the membership may have changed since the handshake
                 checked = members
                 if reason := self._reason_against_member(hello):
                     raise FrameError(reason)
-            self._give(self._envelopes, batch)
+            if batch:
+                self._give(self._envelopes, batch)
+            now, in_a_frame = trio.current_time(), deframer.in_a_frame
+            if in_a_frame:
+                self.on_moving(hello.sender)
+            if ((is_slow := arrivals.are_slow(now, in_a_frame)) or now >= alive_at) and hello.signs:
+                alive_at = now + SIGN_S
+                await stream.send_all(encode_batch([MOVING if is_slow else ALIVE])[0])
 
     async def _from_client(
         self,
@@ -903,6 +922,8 @@ class TcpServer:
         now = client.heard_at = trio.current_time()
         bodies = deframer.feed(data)
         self._note_arriving(client, deframer.wanted, another=bool(bodies))
+        if client.arrivals and client.arrivals.are_slow(now, deframer.in_a_frame):
+            client.say(MOVING)
         # All clients together must leave time for the peers, whose messages wait for the end of this pass.
         most, most_bytes = (
             min(self._limits.outstanding_max, max(CLIENT_PASS_REQUESTS, PASS_REQUESTS // len(self._open))),

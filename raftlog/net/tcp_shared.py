@@ -23,7 +23,7 @@ import trio
 
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.raftlog.net.frames import encode_batch, encode_request
+from shardkv.raftlog.net.frames import SENT_BYTES, encode_batch, encode_request
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, _Call, _Connection, disown
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.raftlog.net.tls import Stream, TlsStream
@@ -222,7 +222,7 @@ class Wire:
 
     def _write(self, requests: list[bytes]) -> None:
         self.rpc.requests_sent += len(requests)
-        data = b"".join(encode_batch(requests, self.connection.limits))
+        data = b"".join(encode_batch(requests, self.connection.limits, SENT_BYTES))
         if self._tls is not None:
             data = self._tls.seal(data)
         sent = 0 if self.rest else self._some_of(data)
@@ -348,14 +348,18 @@ class SharedRpcClient(TcpRpcClient):
             for one in (*self.copies, *(wire.socket for wire in wires.values())):
                 disown(one.fileno())
 
-    async def _talk(self, connection: _Connection, stream: Stream) -> None:
+    async def _talk(self, connection: _Connection, stream: Stream, signs: bool) -> None:
         key = connection.address, connection.gid
         wire = self.wires[key] = Wire(self, connection, stream)
         try:
             async with trio.open_nursery() as nursery:
+                if signs:
+                    nursery.start_soon(connection.close_if_silent)
                 nursery.start_soon(wire.keep_reading)
                 await wire.keep_sending()
         finally:
-            del self.wires[key]
+            if self.wires.get(key) is wire:
+                del self.wires[key]
+            wire.why = wire.why or connection.why
             wire.close()
             connection.close(wire.why)

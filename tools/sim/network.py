@@ -374,6 +374,7 @@ class SimTransport:
         self.requests_sent = 0
         self.on_broken: Callable[[int], None] = lambda peer: None
         self.on_unreachable: Callable[[int], None] = lambda peer: None
+        self.on_moving: Callable[[int], None] = lambda peer: None
 
     def listen(self, me: int, deliver: EnvelopeSink) -> None:
         """Pass messages for the peer `me` of the group to `deliver`."""

@@ -46,6 +46,7 @@ class TcpHost(SimHost):
     def __init__(self, name: str, machine: Host, rng: Random) -> None:
         super().__init__(name)
         self.machine = machine
+        self.transport: TcpTransport | None = None
         self._rng = rng
 
     def run(self, program: Callable[[], Awaitable[Any]]) -> None:
@@ -66,6 +67,8 @@ class TcpHost(SimHost):
 
         me, envelopes = next(((peer, sink) for (_, peer), sink in self.sinks.items()), (0, None))
         server = TcpServer(CLUSTER, gid, me, one_by_one, envelopes, lambda peer: 0, access=ACCESS)
+        if self.transport is not None:
+            self.transport.use_port(server)
         self.run(partial(server.serve, ("0.0.0.0", PORT)))
 
     def died(self) -> None:
@@ -93,6 +96,7 @@ class TcpPeers(TcpTransport):
         super().__init__(CLUSTER, gid, me, 1, peers, rng, TOKENS[Role.PEER])
         self._host = host
         self._group = gid
+        host.transport = self
         host.run(self.run)
 
     def learn(self, peer: int, name: str) -> None:
@@ -131,6 +135,10 @@ class TcpCaller:
     def requests_sent(self) -> int:
         """See `RpcClient`."""
         return self._client.requests_sent
+
+    def is_moving(self, address: str, gid: int | None) -> bool:
+        """See `TcpRpcClient.is_moving`."""
+        return self._client.is_moving(_with_port(address), gid)
 
     def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
         """See `RpcClient.start_soon`."""

@@ -6,7 +6,8 @@ from typing import Any
 
 import trio
 
-from shardkv.raftlog.net.frames import AT_WORK, encode_request
+from shardkv.raftlog.net.frames import AT_WORK, encode_batch, encode_request
+from shardkv.raftlog.net.life import ALIVE, MOVING
 from shardkv.raftlog.net.tcp_client import WINDOW_BYTES, _Call, _Connection
 from tests.raftlog.net.worlds import GID, Requests, TcpWorld, play_tcp
 
@@ -62,14 +63,19 @@ def late(calls: list[_Call]) -> list[int]:
     return [number for number, call in enumerate(calls, 1) if call.failed is not None]
 
 
-def test_a_request_has_time_by_the_bytes_on_their_way_with_it() -> None:
+def test_requests_of_any_size_have_time_while_their_bytes_move_and_not_because_the_server_lives() -> None:
     made, calls = connection([10, LARGE, LARGE])
     assert len(made.take(0.0)) == 3
-    made.end_late(1.1)
-    assert late(calls) == [1]
-    made.end_late(1.9)
-    assert late(calls) == [1, 2]
-    made.end_late(2.1)
+
+    def hear(sign: bytes, now: float) -> None:
+        made.answered(*made.replies_in(encode_batch([sign])[0], now)[0])
+
+    for second in range(100):
+        hear(MOVING, second + 0.5)
+        made.end_late(second + 1.1)
+    assert late(calls) == []
+    hear(ALIVE, 100.4)
+    made.end_late(100.6)
     assert late(calls) == [1, 2, 3]
     assert all(call.failed is not None and call.failed.sent for call in calls)
 
@@ -81,7 +87,7 @@ def test_what_waits_for_room_has_time_as_long_as_anything_is_answered() -> None:
     made.answered(1, None)
     assert len(made.take(0.8)) == 1
     made.end_late(1.5)
-    assert late(calls) == []
+    assert late(calls) == [2, 3], "they were sent, and nothing says that they move"
     made.end_late(1.9)
     assert {5, 6, 7, 8} <= set(late(calls))
     assert calls[7].failed is not None and not calls[7].failed.sent, "it can be sent elsewhere"

@@ -1,0 +1,135 @@
+"""Signs of life: who gets them, and what a caller does without them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any
+
+import pytest
+import trio
+
+from shardkv.raftlog.messages import Envelope, Heartbeat
+from shardkv.raftlog.net import tcp_server
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.base import CallFailed
+from shardkv.raftlog.net.frames import (
+    PROTOCOL_LIMITS,
+    Hello,
+    Kind,
+    Welcome,
+    decode_hello,
+    decode_welcome,
+    encode_batch,
+    encode_message_bytes,
+    encode_request,
+)
+from shardkv.raftlog.net.life import SILENT, SILENT_ROUNDS
+from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
+from shardkv.raftlog.net.tcp_link import dial
+from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.tools.sim.tcp import ACCESS, TOKENS
+from shardkv.tools.simnet import LinkConditions, World
+from tests.raftlog.net.test_redial import told_by
+from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests
+
+ADDRESS = ("server", 7000)
+TOKEN = TOKENS[Role.PEER]
+BEAT = Heartbeat(1, 0)
+
+
+@pytest.fixture
+def server(world: World) -> TcpServer:
+    """It answers no request."""
+    made = TcpServer(CLUSTER, GID, 1, Requests(None), Inbox(), lambda peer: 0, access=ACCESS)
+    world.host("server", partial(made.serve, ("0.0.0.0", 7000)))
+    return made
+
+
+@asynccontextmanager
+async def sending(told: list[Any]) -> AsyncIterator[TcpTransport]:
+    """A connected peer that sends heartbeats. `told` gets what it tells its node, and then its troubles."""
+    transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ADDRESS}, Random(0), TOKEN)
+    told[:] = told_by(transport), []
+    transport.on_trouble = told[1].append
+
+    async def beat() -> None:
+        while True:
+            transport.send([Envelope(0, 1, BEAT)])
+            await trio.sleep(0.1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(transport.run)
+        nursery.start_soon(beat)
+        await trio.sleep(2)
+        yield transport
+        nursery.cancel_scope.cancel()
+
+
+def test_signs_are_agreed_in_the_handshake() -> None:
+    for signs in (False, True):
+        for address in ("", "host:1"):
+            hello = Hello(Kind.PEER, CLUSTER, GID, address=address, signs=signs)
+            assert decode_hello(hello.encode()[4:]) == hello
+        welcome = decode_welcome(Welcome(signs=signs).encode()[4:])
+        assert welcome.signs == signs and welcome.limits is PROTOCOL_LIMITS
+
+
+@pytest.mark.parametrize("kind", Kind)
+@pytest.mark.parametrize("signs", [False, True])
+async def test_only_a_caller_that_has_asked_gets_signs(
+    world: World, server: TcpServer, kind: Kind, signs: bool
+) -> None:
+    await trio.sleep(1)
+    world.net.conditions = LinkConditions(bytes_per_s=10_000)
+    stream, welcome = await dial(ADDRESS, Hello(kind, CLUSTER, GID, 0, 1, 1, signs=signs), TOKEN)
+    items = [encode_message_bytes(BEAT)] * 2000 if kind is Kind.PEER else [encode_request(1, 1, [bytes(20_000)])]
+    got = b""
+    async with stream:
+        await stream.send_all(encode_batch(items)[0])
+        with trio.move_on_after(10):
+            got = await stream.receive_some()
+    assert welcome.signs == bool(got) == signs
+
+
+async def test_a_silent_peer_is_dialled_again_and_does_not_count_as_unreachable(
+    world: World, server: TcpServer
+) -> None:
+    """Its port refuses the new dials. But no connection broke, so they are no proof that it has just died."""
+    told: list[Any] = []
+    async with sending(told) as transport:
+        await trio.sleep(3 * SILENT_ROUNDS)
+        assert told == [[], []]
+        world.net._swallow("server", world.here.name)
+        world.net._swallow(world.here.name, "server")
+        world.net.hosts["server"].kill()
+        await trio.sleep(SILENT_ROUNDS + 2)
+        assert not transport.reaches(1) and told[0] == [] and SILENT in told[1][0]
+        world.net.hosts["server"].start()
+        await trio.sleep(1)
+        assert transport.reaches(1)
+
+
+async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: World, server: TcpServer) -> None:
+    await trio.sleep(1)
+    async with TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
+        with pytest.raises(CallFailed, match="no answer"):
+            await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
+        world.net._swallow("server", world.here.name)
+        with pytest.raises(CallFailed, match=SILENT) as failed, trio.fail_after(SILENT_ROUNDS + 2):
+            await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
+        assert failed.value.sent
+
+
+async def test_a_server_that_has_promised_no_signs_may_be_silent(
+    server: TcpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_server, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
+    told: list[Any] = []
+    async with sending(told), TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
+        with pytest.raises(CallFailed, match="no answer"):
+            await rpc.call("server:7000", 1, [], gid=GID, timeout_s=60)
+    assert told == [[], []]
