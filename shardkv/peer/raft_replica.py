@@ -251,6 +251,7 @@ class RaftReplica(Replica):
         port.is_stranger = partial(is_stranger, state, self.settings.membership)
         port.members = lambda: (state.log.membership, state.committed_membership)
         self._log.before_commit = port.flush
+        self._transport.use_port(port)
 
     def transfer(self, to: int) -> bool:
         """See `Replica`."""
