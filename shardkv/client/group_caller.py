@@ -6,7 +6,8 @@ until the deadline.
 
 **Lost frames.** On a bad network a lost request or reply looks like silence. So a small request that may be repeated
 is sent again when its reply is late, while the first one is still waiting. The first reply counts. Earlier replies
-tell when a reply is late (`RoundTrip`).
+tell when a reply is late (`RoundTrip`). TCP loses nothing while its connection lives. There only the other peers are
+asked, and not even they while bytes move on that connection.
 
 **The rule**: a group that is slow must not get more work because it is slow. That limits all repeated requests
 (`REPEATS_MAX`), and makes the client more patient after each timeout (`ATTEMPT_MAX_S`).
@@ -55,6 +56,7 @@ up would only wait, longer and longer, if it loses more frames."""
 ATTEMPTS_AT_ONCE = 1024
 """With so many attempts in progress a group is crowded. A server reads no more requests of one client, so further ones
 would only time out and be sent again."""
+_STEPS_OF_MOVES = (Method.MOVE, Method.READ_SHARD)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +148,8 @@ class GroupCaller:
         if not addresses:
             raise ValueError(f"group {gid} has no addresses")
         self.rpc = rpc
+        self.is_moving: Callable[[str, int], bool] | None = getattr(rpc, "is_moving", None)
+        """See `RpcClient`. None if the network may lose a request without a word."""
         self.gid = gid
         self.addresses = tuple(addresses)
         self._rng = rng
@@ -355,10 +359,15 @@ class GroupCaller:
         Only for calls that may be repeated, even if an earlier attempt may have taken effect. Raises `Unavailable` at
         the deadline; with None there is no deadline. If the call has an `effect`, it raises `Maybe` instead if an
         attempt may have reached a leader. `late_s` as in `attempt`.
+
+        A step of a move is made again after its deadline, so the deadline does not end an attempt whose bytes still move.
         """
         failures, uncertain = 0, False
-        with trio.move_on_after(float("inf") if deadline_s is None else deadline_s):
+        until = float("inf") if deadline_s is None else trio.current_time() + deadline_s
+        with trio.move_on_at(until) as scope:
             while True:
+                if self.is_moving and method in _STEPS_OF_MOVES:
+                    scope.deadline, attempt_s = float("inf"), min(attempt_s, until - trio.current_time())
                 # If the deadline ends this attempt, the request may still be on its way.
                 before, uncertain = uncertain, True
                 try:
@@ -369,7 +378,7 @@ class GroupCaller:
                     raise
                 if attempt.reply is not None:
                     return attempt.reply
-                uncertain = before or attempt.uncertain
+                uncertain, scope.deadline = before or attempt.uncertain, until
                 failures += 1
                 attempt_s = next_attempt_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
@@ -394,6 +403,8 @@ class _RepeatedRequest:
         """How many requests have no reply yet."""
         self._sent: dict[str, float] = {}
         """When each peer was last sent a request."""
+        self._holding: set[str] = set()
+        """The peers that have the request or will get it, unless their connection ends."""
         self._gone: set[str] = set()
         """The peers that cannot be reached."""
         self._ended, self._next = trio.open_memory_channel[tuple[str, Attempt]](float("inf"))
@@ -408,12 +419,19 @@ class _RepeatedRequest:
         return attempt
 
     def _send(self, nursery: trio.Nursery, server: str) -> None:
-        now = trio.current_time()
-        self._wait(nursery, server, now, self._caller.send(self._request, server, self._request.until - now))
+        if server not in self._holding:
+            now = trio.current_time()
+            self._wait(nursery, server, now, self._caller.send(self._request, server, self._request.until - now))
+
+    def _is_moving(self) -> bool:
+        is_moving = self._caller.is_moving
+        return is_moving is not None and any(is_moving(server, self._caller.gid) for server in self._holding)
 
     def _wait(self, nursery: trio.Nursery, server: str, began: float, reply: Awaitable[Any]) -> None:
         self._out += 1
         self._sent[server] = began
+        if self._caller.is_moving and not self._request.free:
+            self._holding.add(server)
 
         async def wait() -> None:
             self._ended.send_nowait((server, await self._caller.answer(self._request, server, began, reply)))
@@ -427,7 +445,7 @@ class _RepeatedRequest:
             if due >= request.until:
                 due = float("inf")  # send no more; the requests that are waiting end by themselves
             elif due <= trio.current_time():
-                if request.free or caller.may_repeat():
+                if not self._is_moving() and (request.free or server in self._holding or caller.may_repeat()):
                     self._send(nursery, server)
                     if caller.likely_leader != server and caller.likely_leader not in self._gone:
                         self._send(nursery, caller.likely_leader)
@@ -436,6 +454,7 @@ class _RepeatedRequest:
             with trio.move_on_at(due):
                 answered, attempt = await self._next.receive()
                 self._out -= 1
+                self._holding.discard(answered)
                 if attempt.reply is not None:
                     caller.likely_leader = answered
                     return replace(attempt, uncertain=maybe or self._out > 0)
