@@ -58,6 +58,7 @@ from shardkv.protocol import (
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window
 from shardkv.replies import (
     OK_FIELDS,
     Reply,
@@ -254,7 +255,8 @@ class Mover:
         self._stored = stored
         self._report_step = report_step
         self._now = now
-        self._page_bytes = page_bytes
+        self._page = Window(page_bytes, FIRST_PAGE_BYTES)
+        """How long a page may be. All shards share it, because their pages wait behind each other."""
         self._copies: dict[int, int] = {}
         self._sources: dict[int, ShardGroup] = {}
         self._frozen: dict[int, tuple[Callable[[], float], float]] = {}
@@ -489,7 +491,7 @@ class Mover:
     async def _copy_pages(self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes) -> bytes | None:
         """Copy the pages after `position`. The next page is read while one is written. Returns the position where the
         copy continues, or None if the target serves the shard already."""
-        pages, taken = trio.open_memory_channel[InstallChunk](0)
+        pages, taken = trio.open_memory_channel[tuple[InstallChunk, float]](0)
         reply: Reply | None = None
         problems: list[Exception] = []
 
@@ -497,8 +499,9 @@ class Mover:
             async with pages:
                 after, more = position, True
                 while more:
+                    began = trio.current_time()
                     page = await self._read(source, shard, after)
-                    await pages.send(InstallChunk(shard, self.num, after, page.entries))
+                    await pages.send((InstallChunk(shard, self.num, after, page.entries), trio.current_time() - began))
                     after, more = page.last, page.more
 
         async def copy() -> None:
@@ -506,10 +509,12 @@ class Mover:
             while True:
                 self._begin_step(source, shard, "read")
                 try:
-                    chunk = await taken.receive()
+                    chunk, read_s = await taken.receive()
                 except trio.EndOfChannel:
                     return
+                began = trio.current_time()
                 reply = await self._command(target, "copy", chunk)
+                self._page.took(len(chunk.entries), max(read_s, trio.current_time() - began))
                 if reply.code not in (Code.OK, Code.RESUME, Code.INSTALLED):
                     raise self._unexpected(target, shard, "copy", reply)
                 if reply.code is not Code.OK:  # the copy continues at another position, or is complete
@@ -534,7 +539,7 @@ class Mover:
 
     async def _read(self, source: ShardGroup, shard: int, position: bytes) -> ShardPage:
         """Read the page after `position`. Raises `ChangeOver`, `UnexpectedReply`."""
-        args = [shard, self.num, position, self._page_bytes]
+        args = [shard, self.num, position, self._page.size_bytes]
 
         async def ask(patience_s: float) -> list[Any]:
             return await source.call(Method.READ_SHARD, args, deadline_s=patience_s, attempt_s=patience_s)

@@ -146,18 +146,22 @@ def replicate(state: CoreState, leader: Leader, now: float) -> None:
             if progress.next <= state.log.base.index:
                 _send_older(state, peer, progress)
                 break
-            message = shared.get(progress.next)
-            if message is None:
-                entries = state.log.slice(progress.next, last, state.config.append_bytes_max)
+            message, most = shared.get(progress.next), min(state.config.append_bytes_max, progress.window.size_bytes)
+            if message is None or (len(message.entries) > 1 and _bytes_of(state, message) > most):
+                entries = state.log.slice(progress.next, last, most)
                 prev = state.log.id_at(progress.next - 1)
                 message = AppendEntries(state.term, prev, entries, state.commit, leader.context)
                 shared[progress.next] = message
             state.send(peer, message)
-            end = message.entries[-1].id.index
-            progress.sent(SentAppend(end, state.log.bytes_between(message.prev.index, end), now, leader.context))
+            end, size = message.entries[-1].id.index, _bytes_of(state, message)
+            progress.sent(SentAppend(end, size, now, leader.context, progress.inflight_bytes))
             leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
     if leader.transfer_to is not None:
         _maybe_transfer(state, leader)
+
+
+def _bytes_of(state: CoreState, message: AppendEntries) -> int:
+    return state.log.bytes_between(message.prev.index, message.entries[-1].id.index)
 
 
 def _may_send(state: CoreState, progress: Progress) -> bool:
@@ -170,6 +174,7 @@ def _may_send(state: CoreState, progress: Progress) -> bool:
             return (
                 len(progress.inflight) < state.config.window_messages
                 and progress.inflight_bytes < state.config.window_bytes
+                and progress.inflight_bytes < progress.window.size_bytes
             )
         case SendMode.SNAPSHOT:
             return False
@@ -206,7 +211,8 @@ def on_entries_read(
         progress.probe_sent = LOST_PROBE
     elif progress.next == wanted.first and _may_send(state, progress):
         state.send(wanted.peer, AppendEntries(state.term, prev, entries, state.commit, leader.context))
-        progress.sent(SentAppend(entries[-1].id.index, sum(e.size_bytes for e in entries), now, leader.context))
+        size = sum(e.size_bytes for e in entries)
+        progress.sent(SentAppend(entries[-1].id.index, size, now, leader.context, progress.inflight_bytes))
         leader.ask_due = min(leader.ask_due, now + state.config.read_hedge_s)
 
 
@@ -296,6 +302,10 @@ def _heard(state: CoreState, leader: Leader, progress: Progress, context: int, c
             confirm_reads(state, leader)
 
 
+MEASURED_BYTES = 16 << 10
+"""Fewer bytes under way say nothing about a link."""
+
+
 def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -> None:
     """The peer has the log durably up to `match`."""
     assert match <= state.log.last.index, f"a peer holds {match}, we {state.log.last}"
@@ -306,6 +316,8 @@ def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -
         took_s = state.now - oldest.at
         # Only a part was acknowledged, or the append was sent again: it took at least as long as the last one.
         progress.took_s = took_s if oldest.last <= match else max(took_s, progress.took_s)
+    if progress.inflight_bytes > MEASURED_BYTES and (done := [one for one in progress.inflight if one.last <= match]):
+        progress.window.took(done[-1].behind_bytes + done[-1].size_bytes, state.now - done[-1].at)
     if match > progress.match and match >= state.log.base.index:
         progress.acknowledged = state.log.id_at(match)
     progress.matched(match)

@@ -22,6 +22,7 @@ from shardkv.raftlog.group_clock import VoterTime
 from shardkv.raftlog.log import LogView
 from shardkv.raftlog.messages import AppendEntries, Envelope, Message
 from shardkv.raftlog.types import ZERO, Entry, HardState, InitialState, LogId, Membership, Mode, PeerId, RaftRole
+from shardkv.raftlog.window import Window
 
 INFINITY = float("inf")
 
@@ -159,13 +160,14 @@ class SendMode(IntEnum):
 
 
 class SentAppend(NamedTuple):
-    """An append without a reply yet: its last index, its size, when it was sent, and the latest heartbeat round at
-    that time."""
+    """An append without a reply yet: its last index, its size, when it was sent, and at that time the latest heartbeat
+    round and the bytes that were under way before it."""
 
     last: int
     size_bytes: int
     at: float
     context: int
+    behind_bytes: int = 0
 
     def lost(self, received: int, context: int, before: float) -> bool:
         """Whether this append was lost. The peer has answered heartbeat `context`, and has received the log up to
@@ -207,6 +209,8 @@ class Progress:
     """The entries at `next` are being read from the disk."""
     inflight: deque[SentAppend] = field(default_factory=deque)
     inflight_bytes: int = 0
+    window: Window = field(default_factory=lambda: Window(1 << 40))
+    """How many of them its link and disk take in good time. `RaftConfig.window_bytes` limits them, too."""
     acknowledged: LogId = ZERO
     """The position at `match`, or an earlier one while the term there is not known. This field and the next three are
     for `shardkv.raftlog.rollback`."""

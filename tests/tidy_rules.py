@@ -55,7 +55,7 @@ PURE_MODULES: dict[str, frozenset[str]] = {
             *("shardkv.raftlog.state", "shardkv.raftlog.election", "shardkv.raftlog.follower"),
             *("shardkv.raftlog.rollback", "shardkv.raftlog.member_rules", "shardkv.raftlog.failover"),
             *("shardkv.raftlog.leadership", "shardkv.raftlog.core", "shardkv.raftlog.invariants"),
-            "shardkv.raftlog.group_clock",
+            *("shardkv.raftlog.group_clock", "shardkv.raftlog.window"),
         ),
         frozenset(),
     ),

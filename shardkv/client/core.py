@@ -128,7 +128,12 @@ class ClientCore:
         says when to repeat the request."""
         limit = self._deadline(deadline_s)
         finder = GroupFinder(self._router, of)
-        with _until(limit, begun):
+        if method is Method.SCAN and limit is not None:
+            began = trio.current_time() if begun is None else begun.began
+            until: AbstractContextManager[object] = self._in_flight[self._router.owner(of)].behind_others(began, limit)
+        else:
+            until = _until(limit, begun)
+        with until:
             await finder.start()
             return await finder.read(method, args, ask_again_s, urgent=self._is_urgent, begun=begun)
         raise Unavailable(finder.timeout_text(limit))
@@ -219,11 +224,15 @@ class ClientCore:
 
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any = _DEFAULT) -> Page:
         """One page of one shard."""
-        args = page_args(shard, start, stop, limit)
         in_flight = self._in_flight[self._router.owner(shard)]
         seconds = self._deadline(deadline_s)
-        reply = await in_flight.use(None, lambda: self._read(Method.SCAN, args, shard, seconds), seconds)
-        return page_in(reply, in_flight)
+
+        async def read() -> Page:
+            began = trio.current_time()
+            reply = await self._read(Method.SCAN, page_args(shard, start, stop, limit, in_flight), shard, seconds)
+            return page_in(reply, in_flight, trio.current_time() - began)
+
+        return await in_flight.use(None, read, seconds)
 
 
 def _unless_too_long(command: Transact) -> bytes | None:

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import Any, TypeVar
 
 import trio
 
 from shardkv.errors import KvError, Maybe, Unavailable
+from shardkv.protocol import MAX_PAGE_BYTES
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window
 
 CALLS_AT_ONCE = 64
 """How many requests of one `get_many` or `put_many` are on their way to a group at the same time."""
 BYTES_AT_ONCE = 4 << 20
-"""How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group. A
-further call waits, and its deadline starts only when it is sent. The size of a value that is still to be read is
-estimated from earlier ones."""
+"""How many bytes the `get_many`, `put_many` and `scan` calls of a client may have on their way to one group, if the
+link is fast enough (`Window`). A further call waits, and its deadline starts only when it is sent. The size of a value that
+is still to be read is estimated from earlier ones."""
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -34,25 +37,33 @@ class InFlightBytes:
     """
 
     def __init__(self, most: int) -> None:
-        self._most = self._now_most = most
+        self._window = Window(most)
+        self._doubled = 1
+        self.page = Window(MAX_PAGE_BYTES, FIRST_PAGE_BYTES)
+        """How long a page of a scan may be."""
         self._taken = 0
         self._line: OrderedDict[object, trio.Event] = OrderedDict()
         """What wakes each of the calls that wait."""
         self._outside: dict[object, int] = {}
         """What the calls of `enter_outside` have taken."""
+        self._pages: dict[trio.CancelScope, tuple[float, float]] = {}
+        """The reads of `behind_others`, with their beginnings and deadlines."""
         self._left_at = -inf
-        self.expected = most // CALLS_AT_ONCE
+        self.expected = self._window.size_bytes // CALLS_AT_ONCE
         """What a call of unknown size counts."""
 
     async def use(self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None) -> T:
         """Run `call` when there is space for it. The other arguments are those of `enter`."""
         taken = await self.enter(size, deadline_s)
-        silent = False
+        silent, under_way, began = False, self._taken, trio.current_time()
         try:
-            return await call()
+            result = await call()
         except (Unavailable, Maybe):
             silent = True
             raise
+        else:
+            self._window.took(under_way, trio.current_time() - began)
+            return result
         finally:
             self.leave(taken, silent=silent)
 
@@ -99,15 +110,30 @@ class InFlightBytes:
 
     def _full(self, size: int | None) -> bool:
         taken = self._taken + sum(self._outside.values())
-        return taken > 0 and taken + (self.expected if size is None else size) > self._now_most
+        return taken > 0 and taken + (self.expected if size is None else size) > self._doubled * self._window.size_bytes
 
     def leave(self, taken: int, *, silent: bool = False) -> None:
         """A call has ended. `silent`: the group did not reply."""
         self._taken -= taken
-        self._now_most = 2 * self._now_most if silent and (self._taken or self._line) else self._most
+        self._doubled = 2 * self._doubled if silent and (self._taken or self._line) else 1
         if self._line:
             self._left_at = trio.current_time()
             self._wake()
+
+    @contextmanager
+    def behind_others(self, began: float, deadline_s: float) -> Iterator[None]:
+        """Ends a block that reads a page at its deadline. Nobody knows how long pages are before they come, so more may be
+        on their way than fit. If an earlier one arrives late, this one has waited behind it, and its deadline starts then."""
+        with trio.move_on_at(began + deadline_s) as scope:
+            self._pages[scope] = began, deadline_s
+            try:
+                yield
+            finally:
+                del self._pages[scope]
+            if (now := trio.current_time()) > began + QUEUE_S:
+                for other, (its_began, its_deadline_s) in self._pages.items():
+                    if its_began >= began:
+                        other.deadline = now + its_deadline_s
 
     def learn_size(self, size: int) -> None:
         """A call whose size was unknown has returned this many bytes."""

@@ -17,7 +17,7 @@ from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.session import read_result
 from shardkv.errors import KvError
-from shardkv.protocol import MAX_PAGE_BYTES, MAX_PAGE_ROWS, Method
+from shardkv.protocol import MAX_PAGE_ROWS, Method
 from shardkv.replies import Page, Reply, Row, page_of
 
 
@@ -36,15 +36,17 @@ class PageReader(Protocol):
     async def _page(self, shard: int, start: bytes, stop: bytes | None, limit: int, deadline_s: Any) -> Page: ...
 
 
-def page_args(shard: int, start: bytes, stop: bytes | None, limit: int) -> list[Any]:
+def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_flight: InFlightBytes) -> list[Any]:
     """The arguments of a SCAN."""
-    return [shard, start, stop, limit, MAX_PAGE_BYTES]
+    return [shard, start, stop, limit, in_flight.page.size_bytes]
 
 
-def page_in(reply: Reply, in_flight: InFlightBytes) -> Page:
-    """The reply to a SCAN. Its size is an estimate for the next one."""
+def page_in(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
+    """The reply to a SCAN, which took so long. Its size is an estimate for the next one."""
     page = read_result(reply, page_of)
-    in_flight.learn_size(sum(len(row.key) + len(row.value) for row in page.rows))
+    size = sum(len(row.key) + len(row.value) for row in page.rows)
+    in_flight.learn_size(size)
+    in_flight.page.took(size, seconds)
     return page
 
 
@@ -111,14 +113,24 @@ class Scan:
         wanted, limit = self._now_wanted(count), client._deadline(self._deadline)
         if len(wanted) > CALLS_AT_ONCE:
             return False
+        in_flight, began = (
+            {shard: client._in_flight[client._router.owner(shard)] for shard in wanted},
+            first.driver.now(),
+        )
         requests = {
-            shard: ReadRequest(first, Method.SCAN, page_args(shard, start, self._stop, self._most_rows()), shard, limit)
+            shard: ReadRequest(
+                first,
+                Method.SCAN,
+                page_args(shard, start, self._stop, self._most_rows(), in_flight[shard]),
+                shard,
+                limit,
+            )
             for shard, start in wanted.items()
         }
 
         async def one(shard: int) -> None:
             reply = await requests[shard].go_on()
-            self._take(shard, wanted[shard], page_in(reply, client._in_flight[client._router.owner(shard)]))
+            self._take(shard, wanted[shard], page_in(reply, in_flight[shard], first.driver.now() - began))
 
         async def take() -> None:
             for shard in [shard for shard, request in requests.items() if request.is_over]:

@@ -21,6 +21,7 @@ from shardkv.machine.shards import scope_of
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.shard_views import TICKET_BYTES, rows_page
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
+from shardkv.raftlog.window import Window
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
 from shardkv.store.engine import ReadTxn
 from shardkv.tools.backup.file import BackupWriter, Header, Progress, ShardHead, checked_head, quiet
@@ -47,7 +48,7 @@ class ClusterBackup:
         self._router = router
         self._wall_ms = wall_ms
         self._deadline_s = deadline_s
-        self._page_bytes = page_bytes
+        self._window = Window(page_bytes)
         self._progress = progress
         self._patience = trio.CancelScope()
         self._furthest = 0
@@ -103,7 +104,7 @@ class ClusterBackup:
         """None if the peer or its view is gone."""
         attempt_s, until = ATTEMPT_S, trio.current_time() + PAGE_S
         while True:
-            args = [*view, after, self._page_bytes]
+            args, began = [*view, after, self._window.size_bytes], trio.current_time()
             attempt = await peer.attempt(Method.BACKUP_PAGE, args, attempt_s, repeatable=True)
             if attempt.reply is not None:
                 break
@@ -117,7 +118,9 @@ class ClusterBackup:
             self._why = f"{peer.addresses[0]} has stopped showing it: {reply.why}"
             return None
         self._why = ""
-        return shard_page_of(after, Reply(Code.OK, (None, *reply.fields)))
+        page = shard_page_of(after, Reply(Code.OK, (None, *reply.fields)))
+        self._window.took(len(page.entries), trio.current_time() - began)
+        return page
 
 
 def _refusal(shard: int, reply: Reply) -> Refused:
