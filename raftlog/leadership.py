@@ -16,6 +16,7 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import Any
 
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import dumps, loads, pack_membership, unpack_membership
 from shardkv.raftlog.messages import AppendEntries, AppendReply, Heartbeat, HeartbeatReply, SnapshotReply, TransferNow
 from shardkv.raftlog.state import (
@@ -33,8 +34,6 @@ from shardkv.raftlog.state import (
 from shardkv.raftlog.types import (
     MAX_ENTRY_BYTES,
     NO_MAJORITY,
-    OPERATIONS_LEVEL,
-    SPEED_LEVEL,
     Entry,
     EntryKind,
     LogId,
@@ -397,7 +396,7 @@ def broadcast(state: CoreState, leader: Leader, now: float) -> None:
 def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Progress]], context: int) -> None:
     """The commit index in a heartbeat is never beyond what the peer has acknowledged."""
     idle, time_ms = state.now < leader.idle_until, state.time_ms()
-    no_lease = not state.uses_lease and state.committed_level >= SPEED_LEVEL
+    no_lease = not state.uses_lease and state.committed_level >= features.FAST_FAILOVER
     for peer, progress in to:
         needed = _is_needed(state, peer)
         commit = min(state.commit, progress.match)
@@ -407,7 +406,7 @@ def _send_heartbeats(state: CoreState, leader: Leader, to: list[tuple[PeerId, Pr
 def _is_needed(state: CoreState, peer: PeerId) -> bool:
     """See `Heartbeat.needed`. A learner may be a voter by the time it gets this, and a change may still be truncated."""
     members = state.membership
-    if len(members.voters) > 2 or members.level < OPERATIONS_LEVEL:
+    if len(members.voters) > 2 or members.level < features.NEEDED_PEERS:
         return False
     return len({peer, *members.voting, *state.committed_membership.voting}) <= 2
 
@@ -564,8 +563,7 @@ TRANSFER_PAUSE = 5
 def hand_over_for_space(state: CoreState, leader: Leader, now: float) -> None:
     """If this peer is short of space, hand over to a voter that can take writes. A transfer also delays deletes, so
     wait for a while after a failed one."""
-    spare = len(state.membership.voters) - state.membership.quorum
-    if not state.no_space or _short_voters(state, leader) > spare:
+    if not state.no_space or _needs_a_short_voter(state, leader):
         return
     if leader.transfer_to is not None or now < leader.transfer_until + TRANSFER_PAUSE * state.config.election_max_s:
         return
@@ -593,19 +591,22 @@ def hand_over_for_state(state: CoreState, leader: Leader, now: float) -> None:
 
 
 def short_of_space(state: CoreState, leader: Leader) -> bool:
-    """Writes that need space must be refused: this peer is short of space, or so many others are that no majority has
-    enough. This does not count during a transfer, because the next leader may have space."""
-    if leader.transfer_to is not None:
+    """Writes that need space must be refused: this peer is short of space, or no majority can do without a peer that is.
+    This does not count during a transfer, because the next leader may have space."""
+    return leader.transfer_to is None and (state.no_space or _needs_a_short_voter(state, leader))
+
+
+def _needs_a_short_voter(state: CoreState, leader: Leader) -> bool:
+    """A voter is short of space, and those that have room and take entries are no majority."""
+    if not state.no_space and not any(
+        p.no_space and peer in state.membership.voting for peer, p in leader.progress.items()
+    ):
         return False
-    return state.no_space or _short_voters(state, leader) > len(state.membership.voters) - state.membership.quorum
-
-
-def _short_voters(state: CoreState, leader: Leader) -> int:
-    short = int(state.no_space)
-    for peer, progress in leader.progress.items():
-        if progress.no_space and state.membership.is_voter(peer):
-            short += 1
-    return short
+    members, since = state.membership, state.now - state.config.election_max_s
+    voters = [progress for _, progress in _other_voters(state, leader)]
+    with_room = sum(not p.no_space and p.may_lead(since) and p.send_mode is not SendMode.SNAPSHOT for p in voters)
+    with_room += not state.no_space and members.is_voter(state.me)
+    return with_room < members.quorum
 
 
 def may_drop_state(state: CoreState, leader: Leader, peer: PeerId, at: int, now: float) -> bool:
@@ -644,7 +645,7 @@ def replacement_refusal(state: CoreState, leader: Leader, peer: PeerId, incarnat
         return f"a group of {len(membership.voters)} has {NO_MAJORITY} {peer}: it cannot replace this peer safely"
     if incarnation <= known:
         return f"incarnation {incarnation} is not above {known}, the present one of peer {peer}"
-    if membership.level >= OPERATIONS_LEVEL and not membership.is_near(incarnation):
+    if membership.level >= features.MEMBER_CHANGES and not membership.is_near(incarnation):
         return f"incarnation {incarnation} is not near to that of a member"
     if not may_change_membership(state, leader):
         return "the leader or the membership has just changed: try again in a moment"

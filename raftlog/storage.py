@@ -30,13 +30,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import (
     MAX_INT,
     CodecError,
     array,
     dumps,
     dumps_plain,
-    loads,
+    loads_stored,
     pack_entry,
     pack_hard_state,
     pack_log_id,
@@ -50,7 +51,7 @@ from shardkv.raftlog.group_clock import StoredTime
 from shardkv.raftlog.state import Save
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, ZERO, Entry, EntryKind, HardState, LogId, Membership, Mode, PeerId
 from shardkv.store.engine import CorruptRecord, Engine, EngineInfo, ReadTxn, StoreError, WriteTxn
-from shardkv.store.stamp import PLAIN_VERSION, TooNew, owner_of, raise_stamp
+from shardkv.store.stamp import FORMAT_VERSION, PLAIN_VERSION, TooNew, owner_of, raise_stamp
 
 T = TypeVar("T")
 
@@ -95,6 +96,9 @@ def format_of(level: int) -> int:
     return PLAIN_VERSION + level - FIRST_LEVEL
 
 
+assert format_of(LEVEL) == FORMAT_VERSION, "raise both together, or a peer refuses the directory that it has made"
+
+
 def level_of(version: int) -> int:
     """The inverse of `format_of`. Older formats have the first level."""
     return FIRST_LEVEL + max(version - PLAIN_VERSION, 0)
@@ -102,7 +106,7 @@ def level_of(version: int) -> int:
 
 def mark_level(txn: WriteTxn, level: int) -> None:
     """This transaction stores something of this level: keep programs out that do not offer it."""
-    if level > FIRST_LEVEL:
+    if level >= features.STORED_LEVELS:
         raise_stamp(txn, format_of(level))
 
 
@@ -163,7 +167,7 @@ def _read(txn: ReadTxn, key: bytes, unpack: Callable[[Any], T]) -> T:
     if payload is None:
         raise CorruptLog(f"record meta/{key.decode()} is missing")
     try:
-        return unpack(loads(payload))
+        return unpack(loads_stored(payload))
     except CodecError as error:
         raise CorruptRecord("meta", key, str(error)) from error
 
@@ -200,7 +204,7 @@ def hard_copies(txn: ReadTxn) -> tuple[list[HardState], list[CorruptRecord]]:
         try:
             payload = txn.get(table, key)
             if payload is not None:
-                found.append(unpack_hard_state(loads(payload)))
+                found.append(unpack_hard_state(loads_stored(payload)))
         except CodecError as error:
             wrong.append(CorruptRecord(table, key, str(error)))
         except CorruptRecord as error:
@@ -316,7 +320,7 @@ def read_entries(txn: ReadTxn, first: int | None = None, last: int | None = None
     stop = None if last is None else index_key(last + 1)
     for key, payload in txn.scan("entries", index_key(first), stop):
         try:
-            entry = unpack_entry(loads(payload))
+            entry = unpack_entry(loads_stored(payload))
         except CodecError as error:
             raise CorruptRecord("entries", key, str(error)) from error
         if index_key(entry.id.index) != key:
@@ -351,7 +355,7 @@ def read_journal(txn: ReadTxn) -> Iterator[JournalRecord]:
 def journal_record(key: bytes, payload: bytes) -> JournalRecord:
     """Decode a line of the journal. Raises `CorruptRecord`."""
     try:
-        row = array(loads(payload))
+        row = array(loads_stored(payload))
         time_ms, boot, name, term, peer, owner = array([*row, None] if len(row) == 5 else row, 6)
         if type(name) is not str:
             raise CodecError(f"not a name: {name!r:.40}")
@@ -453,7 +457,7 @@ def write_reset(txn: WriteTxn, at: LogId, membership: Membership) -> bool:
         payload = txn.get("entries", index_key(at.index))
     except CorruptRecord as error:
         raise CorruptLog(str(error)) from error  # while a peer runs, `CorruptRecord` means state/
-    kept = payload is not None and unpack_entry(loads(payload)).id == at
+    kept = payload is not None and unpack_entry(loads_stored(payload)).id == at
     kept = kept or base == at
     write_base(txn, at, membership)
     txn.delete_range("entries", b"", index_key(at.index + 1) if kept else None)

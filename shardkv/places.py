@@ -18,8 +18,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from shardkv.raftlog.net.access import without_tokens
 from shardkv.raftlog.net.address import address_list
-from shardkv.user_files import read_toml
+from shardkv.user_files import read_toml, without_secrets
 
 DEFAULT_FOLDER = "shardkv-data"
 """The cluster's directory, if nobody names one."""
@@ -28,7 +29,7 @@ SECRET_FILE = "cluster.secret"
 TOKEN_FILE = "admin.token"
 CA_FILE = "ca.crt"
 LOCK_FILE = "lock"
-EPOCH_FILE, RETIRED_FILE = "epoch", "retired"
+EPOCH_FILE, RETIRED_FILE, FORKED_FILE = "epoch", "retired", "forked"
 """In the directory of a peer: see `shardkv.peer.standing`."""
 LOGS_FOLDER = "logs"
 RUN_FOLDER = "run"
@@ -81,6 +82,7 @@ def read_contact(folder: Path) -> tuple[tuple[str, ...], bytes]:
                 return address_list(listed), bytes.fromhex(cluster)
         raise ValueError("`cluster` or `groups.0.addresses` is missing")
     except OSError as error:
-        raise ValueError(f"{str(folder)!r:.80} is neither host:port nor the directory of a cluster: {error}") from error
+        given, why = without_tokens(str(folder)), without_tokens(str(error))
+        raise ValueError(f"{given!r:.80} is neither host:port nor the directory of a cluster: {why}") from None
     except ValueError as error:
-        raise ValueError(f"{folder / MANIFEST_FILE}: {error}") from error
+        raise ValueError(f"{folder / MANIFEST_FILE}: {without_secrets(str(error))}") from None

@@ -45,7 +45,6 @@ from shardkv.protocol import (
     MAX_ENTRIES_BYTES,
     MAX_EPOCH,
     MAX_KEY_BYTES,
-    MAX_PAGE_BYTES,
     MAX_VALUE_BYTES,
     Code,
     DeleteShard,
@@ -57,19 +56,16 @@ from shardkv.protocol import (
     Summary,
     bad_request,
     checked_int,
-    checked_num,
-    checked_position,
     decode_entries,
     encode_entries,
     error,
     first_count,
     pack_summary,
 )
-from shardkv.raftlog import sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog import features, sessions
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import mypyc_attr
 from shardkv.raftlog.sessions import BadSession, decode_session
-from shardkv.raftlog.types import FIRST_LEVEL
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 
@@ -195,7 +191,7 @@ class GroupMachine(VersionedMachine):
                         state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
                     )
                     self.put_record(txn, shard, record)
-                elif command.level > FIRST_LEVEL:  # the reply to a repeat has the present time, and nothing changes
+                elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
                     record = _as_of(record, now_ms)
                 return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
             case InstallChunk():
@@ -305,16 +301,13 @@ class GroupMachine(VersionedMachine):
 
     # --- reading a frozen shard --------------------------------------------------------------------------------------
 
-    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: the entries after position `after`, first rows, then sessions. Raises
         `CodecError`.
 
         A frozen shard does not change. So all peers that have applied the freeze return the same page.
         """
         shard = self.checked_shard(txn, shard)
-        checked_num(num)
-        checked_position(after)
-        max_bytes = min(checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page"), MAX_PAGE_BYTES)
         record = self.record(txn, shard)
         if record.num < num:
             return error(Code.NOT_YET, num)
@@ -359,7 +352,7 @@ def stored_shards(txn: ReadTxn) -> int | None:
     if payload is None:
         return None
     try:
-        version, shards = array(loads(payload), 2)
+        version, shards = array(loads_stored(payload), 2)
         if version != FORMAT:
             raise FormatMismatch(f"the group's tables have format {version!r:.20}; this is format {FORMAT}")
         return checked_int(shards, 1, MAX_SHARDS, "the number of shards")
@@ -371,7 +364,7 @@ def stored_epoch(txn: ReadTxn) -> int:
     """The highest epoch of the controllers that have sent a command (`shardkv.protocol.in_epoch`)."""
     payload = txn.get(GROUP, _EPOCH_KEY)
     try:
-        return 0 if payload is None else checked_int(loads(payload), 1, MAX_EPOCH, "an epoch")
+        return 0 if payload is None else checked_int(loads_stored(payload), 1, MAX_EPOCH, "an epoch")
     except CodecError as problem:
         raise CorruptRecord(GROUP, _EPOCH_KEY, str(problem)) from problem
 

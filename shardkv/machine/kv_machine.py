@@ -4,8 +4,8 @@ kvsrv and kvraft; `shardkv.machine.group_machine` has the one for shard groups.
 **The rules**:
 
 * All calls are synchronous and deterministic: all peers get the same state.
-* `apply` and `read` never fail because of their input. If the bytes are not a valid command or call, the reply says
-  so.
+* `apply` never fails because of its input. If the bytes are not a valid command, the reply says so. `read` takes
+  arguments that the method's row has checked (`shardkv.methods`).
 * The state is in the tables. A machine remembers decoded records only to save time, and checks them against the
   stored bytes. Two threads may use it at the same time.
 """
@@ -20,17 +20,13 @@ from shardkv.machine import reasons, versioned
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
-    MAX_KEY_BYTES,
+    COMMANDS,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
     Code,
     Command,
-    Delete,
     DeleteShard,
-    DeleteStep,
     Expire,
-    ExpireIfStep,
-    ExpireStep,
     Freeze,
     Handover,
     Install,
@@ -43,24 +39,24 @@ from shardkv.protocol import (
     Put,
     RaiseFloor,
     Revoke,
-    Step,
+    Sender,
     Tag,
     Transact,
     bad_request,
-    checked_int,
-    checked_key,
     checked_shard,
     decode_command,
     encode_command,
     error,
+    grows,
     level_of,
     moves_shards,
+    prefixes,
     split_epoch,
 )
-from shardkv.raftlog import sessions
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_numbers, shown
+from shardkv.raftlog import features, sessions
+from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, OPERATIONS_LEVEL
+from shardkv.raftlog.types import LEVEL
 from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
@@ -84,16 +80,10 @@ REBUILT = "the controllers were rebuilt, and these are older ones: stop them"
 """Why a command of an earlier epoch is refused."""
 
 _DESCRIBED = (State.SERVING, State.FROZEN)
-_SMALL = frozenset(
-    bytes((tag,)) for tag in (Tag.DELETE, Tag.EXPIRE, Tag.FREEZE, Tag.INSTALL, Tag.DELETE_SHARD, Tag.KEEP, Tag.REVOKE)
-)
 _SERVING, _GET = State.SERVING, Method.GET  # Python 3.11 takes long to find the member of an enum
+_CONTROLLERS = Sender.CONTROLLERS
 _EXPIRE = encode_command(Expire())
-_LIST_SHARDS = encode_command(ListShards())
-_RAISE_FLOOR = encode_command(RaiseFloor(1))[:3]
-_TRANSACT = bytes((Tag.TRANSACT,))
-_LIGHT = frozenset(encode_command(command)[:2] for command in (Put(b"", b""), Delete(b"")))
-_SHRINKING = (DeleteStep, ExpireStep)
+_LIGHT = prefixes(lambda kind: kind.light)
 _WORDS = {
     SessionRefusal.ACKNOWLEDGED: "the client has acknowledged this operation already",
     SessionRefusal.WINDOW_FULL: "too many operations of the client are open",
@@ -108,10 +98,18 @@ class _Place(NamedTuple):
     scope: bytes
 
 
-def _grows(step: Step) -> bool:
-    if isinstance(step, Transact):
-        return any(map(_grows, (*step.steps, *step.otherwise)))
-    return step.value is not None if isinstance(step, ExpireIfStep) else not isinstance(step, _SHRINKING)
+def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
+    """Why a level does not have this command; "" if it has. "Unknown command" is what the programs of that level reply."""
+    if isinstance(command, CodecError):
+        return ""
+    kind = COMMANDS[type(command)]
+    if level < features.REPAIRS and kind.sender is _CONTROLLERS and split_epoch(data)[0]:
+        return f"unknown command {int(Tag.IN_EPOCH)}"
+    if level < kind.since:
+        return f"unknown command {int(kind.code)}"
+    if type(command) is Transact and level < level_of(command):
+        return f"level {level} does not have this step: run `shardkv upgrade`"
+    return ""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -147,7 +145,7 @@ class VersionedMachine:
         """Apply a command that moves a shard. `now_ms` is the group's time. Returns the reply."""
         raise NotImplementedError
 
-    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
         raise NotImplementedError
 
@@ -182,21 +180,19 @@ class VersionedMachine:
         return scope if record.state is _SERVING else None
 
     def _knows(self, txn: ReadTxn, command: bytes, level: int) -> bool:
-        """False for a transaction with a step that is newer than `level`. To an older program that is no command, so no
-        session may remember it (`shardkv.raftlog.sessions`)."""
-        found = self._decode(txn, command)[1]
-        return not isinstance(found, Transact) or level_of(found) <= level
+        """False for a command that is newer than `level`. To an older program that is no command, so no session may
+        remember it (`shardkv.raftlog.sessions`)."""
+        return not _too_new(command, self._decode(txn, command)[1], level)
 
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`. The reply is encoded."""
         last = self._last
         _, found, shard = last if last[0] is command else self._decode(txn, command)
+        if at.level < LEVEL and (why := _too_new(command, found, at.level)):
+            return dumps(error(Code.BAD_REQUEST, why))
         work = versioned.APPLY.get(type(found))
         if work is None:
             return self._apply_other(txn, command, found, at)
-        is_transaction = type(found) is Transact
-        if is_transaction and at.level < LEVEL and not self._knows(txn, command, at.level):
-            return dumps(error(Code.BAD_REQUEST, f"level {at.level} does not have this step: run `shardkv upgrade`"))
         contents = self._changing.get(shard)
         if contents is None:
             begun = self._begin(txn, shard)
@@ -211,9 +207,9 @@ class VersionedMachine:
             self._next_expiry_ms = contents.next_expiry_ms - contents.ahead_ms
         if tick is not None:
             reply.append(tick)
-        if not is_transaction:
+        if type(found) is not Transact:
             return dumps_numbers(reply)
-        return dumps(reasons.in_words(reply) if at.level == FIRST_LEVEL else reply)
+        return dumps(reasons.in_words(reply) if at.level < features.NUMBERED_REASONS else reply)
 
     def _apply_other(self, txn: WriteTxn, command: bytes, found: Command | CodecError, at: AppliedAt) -> bytes:
         """Apply bytes that are not a command on keys."""
@@ -221,10 +217,6 @@ class VersionedMachine:
             return dumps(bad_request(found))
         assert not isinstance(found, KeyCommand), "those are in `versioned.APPLY`"
         epoch = split_epoch(command)[0]
-        if at.level < OPERATIONS_LEVEL and (
-            epoch or isinstance(found, ListShards)
-        ):  # as the programs of this level reply
-            return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.IN_EPOCH if epoch else Tag.LIST_SHARDS)}"))
         if (epoch or isinstance(found, Control)) and not self.enter_epoch(txn, epoch):
             return dumps(error(Code.REFUSED, REBUILT))
         if isinstance(found, ListShards):
@@ -239,8 +231,6 @@ class VersionedMachine:
             )
             return dumps(error(Code.BAD_REQUEST, why))
         if isinstance(found, RaiseFloor):
-            if at.level < OPERATIONS_LEVEL:  # as the programs of this level reply
-                return dumps(error(Code.BAD_REQUEST, f"unknown command {int(Tag.RAISE_FLOOR)}"))
             self._raise_floor(txn, *found)
             return dumps([int(Code.OK)])
         self._alarm_view = None
@@ -328,20 +318,12 @@ class VersionedMachine:
             self.watchers.changed(shard, contents.recent.newest(count), contents.changes)
 
     def grows(self, command: bytes) -> bool:
-        """See `StateMachine.grows`. False for deletes and for most commands that move shards. The second byte of a
-        command is its tag, so only transactions are decoded."""
-        if command[1:2] == _TRANSACT:
-            try:
-                found = decode_command(command)
-            except CodecError:
-                return False
-            return isinstance(found, Transact) and _grows(found)
-        command = split_epoch(command)[1]
-        return command[1:2] not in _SMALL and command != _LIST_SHARDS and not command.startswith(_RAISE_FLOOR)
+        """See `StateMachine.grows`."""
+        return grows(command)
 
     def weight(self, command: bytes) -> int:
         """See `StateMachine.weight`. All that does not begin like a put or a delete is heavy."""
-        return 1 if command[:2] in _LIGHT else HEAVY
+        return 1 if command.startswith(_LIGHT) else HEAVY
 
     def refuse(self, why: SessionRefusal, tick: int) -> bytes:
         """See `StateMachine.refuse`."""
@@ -380,27 +362,26 @@ class VersionedMachine:
         """
         try:
             if method == _GET:
-                return self.get(txn, array(args, 1)[0], now_ms)
+                return self.get(txn, args[0], now_ms)
             match method:
                 case Method.GET_MANY:
-                    return self.get_many(txn, array(args, 1)[0], now_ms)
+                    return self.get_many(txn, args[0], now_ms)
                 case Method.SCAN:
-                    shard, start, stop, limit, max_bytes = array(args, 5)
+                    shard, start, stop, limit, max_bytes = args
                     return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
                 case Method.READ_SHARD:
-                    return self.read_shard(txn, *array(args, 4))
+                    return self.read_shard(txn, *args)
                 case Method.TTL | Method.EXPIRY:
-                    return self.ttl(txn, array(args, 1)[0], now_ms, as_time=method == Method.EXPIRY)
+                    return self.ttl(txn, args[0], now_ms, as_time=method == Method.EXPIRY)
                 case Method.WATCH | Method.CHANGES:
-                    shard, prefix, exact, after = array(args, 4)
+                    shard, prefix, exact, after = args
                     answer = self.watch if method == Method.WATCH else self.changes
                     return answer(txn, shard, prefix, exact, after, now_ms)
                 case Method.TICK:
-                    _, record, scope = self._place(txn, self.checked_shard(txn, *array(args, 1)))
+                    _, record, scope = self._place(txn, self.checked_shard(txn, args[0]))
                     tick = sessions.counters(txn, scope).tick
                     return [int(Code.OK), tick] if record.state is _SERVING else wrong_group(record)
                 case Method.STATUS:
-                    array(args, 0)
                     return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]
                 case _:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
@@ -409,17 +390,17 @@ class VersionedMachine:
         except versioned.Due:
             return DUE
 
-    def get(self, txn: ReadTxn, key: Any, now_ms: int = 0) -> list[Any]:
-        """The reply to GET. Raises `CodecError` if `key` is not a key."""
-        shard = shard_of(checked_key(key), self.shard_count(txn))
+    def get(self, txn: ReadTxn, key: bytes, now_ms: int = 0) -> list[Any]:
+        """The reply to GET."""
+        shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         return versioned.get(txn, scope, key, record.time_ms, now_ms and now_ms + record.ahead_ms)
 
-    def ttl(self, txn: ReadTxn, key: Any, now_ms: int, *, as_time: bool = False) -> list[Any]:
-        """The reply to TTL, or with `as_time` to EXPIRY. Raises `CodecError`."""
-        shard = shard_of(checked_key(key), self.shard_count(txn))
+    def ttl(self, txn: ReadTxn, key: bytes, now_ms: int, *, as_time: bool = False) -> list[Any]:
+        """The reply to TTL, or with `as_time` to EXPIRY."""
+        shard = shard_of(key, self.shard_count(txn))
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
@@ -431,18 +412,17 @@ class VersionedMachine:
         now_ms = max(now_ms + record.ahead_ms, record.time_ms)
         return [int(Code.OK), max(row.expires_ms - now_ms, 0) if row.expires_ms else None]
 
-    def watch(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
+    def watch(
+        self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
+    ) -> list[Any]:
         """The reply to WATCH, as it is now. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
-        if type(exact) is not bool:
-            raise CodecError(f"a watch is exact or not, but not {shown(exact)}")
-        watch = Watch(shard, checked_key(prefix), exact)
+        watch = Watch(shard, prefix, exact)
         _, record, scope = self._place(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
         if after is None:
             return [int(Code.OK), record.changes, []]
-        checked_int(after, 0, (1 << 64) - 1, "the position of a watch")
         recent = self._recent.get(shard)
         if recent is None or recent.scope != scope:
             recent = RecentKeys(scope, record.changes)
@@ -464,7 +444,9 @@ class VersionedMachine:
                 return [int(Code.OK), number, rows]
         return [int(Code.OK), record.changes, rows]
 
-    def changes(self, txn: ReadTxn, shard: Any, prefix: Any, exact: Any, after: Any, now_ms: int = 0) -> list[Any]:
+    def changes(
+        self, txn: ReadTxn, shard: int, prefix: bytes, exact: bool, after: int | None, now_ms: int = 0
+    ) -> list[Any]:
         """The reply to CHANGES. Raises `CodecError`."""
         reply = self.watch(txn, shard, prefix, exact, after, now_ms)
         if reply[0] == Code.OK:
@@ -472,10 +454,8 @@ class VersionedMachine:
             reply.append(reply[1] == record.changes and not versioned.has_expired_rows(txn, scope, record.time_ms))
         return reply
 
-    def get_many(self, txn: ReadTxn, keys: Any, now_ms: int = 0) -> list[Any]:
-        """The reply to GET_MANY. Raises `CodecError`."""
-        if len(array(keys)) > MAX_PAGE_ROWS:
-            raise CodecError(f"{len(keys)} keys; at most {MAX_PAGE_ROWS}")
+    def get_many(self, txn: ReadTxn, keys: list[bytes], now_ms: int = 0) -> list[Any]:
+        """The reply to GET_MANY."""
         replies: list[list[Any]] = []
         size = 0
         for key in keys:
@@ -489,16 +469,10 @@ class VersionedMachine:
         return [int(Code.OK), replies]
 
     def scan(
-        self, txn: ReadTxn, shard: Any, start: Any, stop: Any, limit: Any, max_bytes: Any, now_ms: int = 0
+        self, txn: ReadTxn, shard: int, start: bytes, stop: bytes | None, limit: int, max_bytes: int, now_ms: int = 0
     ) -> list[Any]:
         """The reply to SCAN. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
-        for bound in (start, b"" if stop is None else stop):
-            # A bound may be one byte longer than a key: it then comes directly after the longest key.
-            if type(bound) is not bytes or len(bound) > MAX_KEY_BYTES + 1:
-                raise CodecError(f"not a valid bound of a scan: {shown(bound)}")
-        checked_int(limit, 1, (1 << 63) - 1, "the limit of a scan")
-        checked_int(max_bytes, 0, (1 << 63) - 1, "the size of a page")
         record = self.record(txn, shard)
         if record.state is not _SERVING:
             return wrong_group(record)
@@ -604,6 +578,6 @@ class KvMachine(VersionedMachine):
         """Refused: this shard never moves."""
         return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
 
-    def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
+    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """Refused: this shard never moves."""
         return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")

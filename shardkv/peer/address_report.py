@@ -6,7 +6,6 @@ own address, and a leader which peers were removed. In turn each peer keeps aski
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -15,16 +14,16 @@ import trio
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import MEMBERS, REPORT
 from shardkv.errors import Refused, Unavailable
+from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.members import ANSWER_S
 from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import compare_shards
 from shardkv.peer.standing import OwnPast, past_of
 from shardkv.places import peer_name
 from shardkv.protocol import Code, Method
+from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import CallFailed, Request
-from shardkv.raftlog.types import OPERATIONS_LEVEL
+from shardkv.raftlog.net.base import CallFailed
 from shardkv.replies import code_in, controllers_in, reply_array
 from shardkv.store.engine import ReadTxn
 
@@ -40,14 +39,12 @@ FOLLOW_S = 2.0
 class AddressReport:
     """The `Service` of a peer of a shard group."""
 
-    needs: Mapping[int, Role] = {}
-
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 
-    def on_request(self, request: Request) -> bool:
-        """It answers no requests."""
-        return False
+    def on_request(self, call: Call) -> None:
+        """It answers no calls."""
+        refuse_unknown(call)
 
     def past(self, view: ReadTxn) -> OwnPast:
         """See `Service`."""
@@ -86,7 +83,7 @@ class AddressReport:
     def _members(self) -> list[Any] | None:
         """The arguments of MEMBERS, if this peer leads a group that has removed a member."""
         gid, found = self._replica.settings.gid, self._replica.members()
-        if found is None or not self._replica.node.is_leader() or found.membership.level < OPERATIONS_LEVEL:
+        if found is None or not self._replica.node.is_leader() or found.membership.level < features.MEMBER_CHANGES:
             return None
         members = found.membership
         names = {peer_name(gid, peer): found.addresses[peer] for peer in sorted(found.reached)}
@@ -98,7 +95,7 @@ class AddressReport:
         replica = self._replica
         while True:
             await trio.sleep(FOLLOW_S)
-            if replica.level.committed() < OPERATIONS_LEVEL:
+            if replica.level.committed() < features.MEMBER_CHANGES:
                 continue
             with suppress(CallFailed, CodecError):
                 at = controllers.likely_leader

@@ -1,7 +1,7 @@
 """The replica of a peer of a Raft group: log/, state/, the Raft node, and its connections to the other peers.
 
 state/ contains no promises. If it turns out to be damaged, the replica ends, and `run_replicas` starts the next one in
-the same process with an empty state/. A peer that has seen a fork never starts again by itself: it would forget the fork.
+the same process with an empty state/. A peer that has seen a fork ends instead, and keeps its data.
 """
 
 from __future__ import annotations
@@ -19,21 +19,23 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
 from shardkv.peer.admin import answer_change, answer_replace, answer_upgrade
-from shardkv.peer.disk import STATE_STALL_S, open_disk
+from shardkv.peer.calls import Call
+from shardkv.peer.disk import STATE_STALL_S, open_disk, store_fork, stored_fork
 from shardkv.peer.exports import ExportKeeper
-from shardkv.peer.followers import FollowerWatch
+from shardkv.peer.followers import LOOK_S, FollowerWatch
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.replica import ConfigOf, Event, Replica, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import array
+from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.core import RaftCore
-from shardkv.raftlog.integrity import Scrub, fork_error
+from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.member_rules import is_stranger, needed_incarnation
 from shardkv.raftlog.membership import ANSWER_S, DISK_ID_BITS, DiskWasLost, Formation, fill_log_forming, read_disk_ids
-from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.base import RequestSink
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.node import Node
@@ -83,6 +85,11 @@ def create_peer(
     LmdbEngine.create(log, LOG_TABLES, settings.stamp("log"), fill, map_size_bytes=settings.map_bytes)
 
 
+def raft_config(settings: PeerSettings) -> RaftConfig:
+    """What the peer's Raft core runs with."""
+    return slowed(settings.config, settings.election_timeout_ms / ELECTION_MS, settings.heartbeat_ms / HEARTBEAT_MS)
+
+
 def boot_clock() -> float:
     """A monotonic clock in seconds, which also counts while the machine is suspended. A simulated network may replace
     `time.clock_gettime` at any time, so it is looked up here."""
@@ -93,7 +100,9 @@ def health(node: Node, shortage: str = "") -> str:
     """ "ok", or in a few words why the peer is limited. `shortage` is what the peer says about its own disk."""
     state, comparison = node.core.state, node.comparison
     if state.forked:
-        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy?"
+        return f"{WRITES_LOST}: {state.forked}. Did a peer vote from an old copy? {ACCEPT_LOSS}"
+    if node.is_blocked():
+        return "its state/ is too slow: it takes no writes until a commit ends"
     if state.went_back:
         return "went back in time: it may vote again when a majority of the others has filled it"
     if state.needs_snapshot:
@@ -108,6 +117,9 @@ def health(node: Node, shortage: str = "") -> str:
         return f"the states of the peers differ at {at.term}:{at.index}, and no majority has equal ones"
     if not shortage and node.core.short_of_space():
         return "other peers of its group are short of space: only deletes are accepted"
+    # Until then it cannot take over either, so a rolling restart must wait. The default time is too short to tell.
+    if not shortage and state.config.election_min_s > ELECTION_MS / 1000 and node.clock() < state.quiet_until:
+        return "restarted: it may vote when its longest election time-out has passed"
     return shortage or "ok"
 
 
@@ -148,7 +160,7 @@ class RaftReplica(Replica):
         rng = Random(SystemRandom().getrandbits(128))  # a follower draws a timeout for each message
         self._transport = self._new_transport(rng)
         self.node = Node(
-            RaftCore(settings.peer, settings.config, disk.initial, rng, boot_clock()),
+            RaftCore(settings.peer, raft_config(settings), disk.initial, rng, boot_clock()),
             self.rsm,
             self._log,
             self._transport,
@@ -162,6 +174,7 @@ class RaftReplica(Replica):
         )
         # If a new state differs from the others again, the disk is not the reason. So do not replace it twice.
         self.node.comparison.heal = not damage
+        self.node.core.state.forked, self.node.on_fork = stored_fork(settings.directory), self._store_fork
         self.envelopes = self.node.at_once(self.node.deliver)
         self.level = GroupLevel(self.node, lambda peer: self._offered(peer))
         self._scrub = Scrub(self.node, settings.stamp("log"), hurry=not disk.initial.clean)
@@ -170,6 +183,12 @@ class RaftReplica(Replica):
         self._members = MemberWatch(
             settings, self.book, self.node.core.state, self._transport, self.rpc, lambda p: self._offered(p) is not None
         )
+
+    def _store_fork(self, text: str) -> None:
+        try:
+            store_fork(self.settings.directory, text)
+        except OSError as error:
+            self.trouble(f"{WRITES_LOST}, and its next start will forget that: {error}")
 
     def _new_transport(self, rng: Random) -> TcpTransport:
         settings = self.settings
@@ -257,19 +276,19 @@ class RaftReplica(Replica):
         """See `Replica`."""
         return self.node.core.transfer(to, self.node.clock())
 
-    def on_request(self, request: Request, tasks: trio.Nursery) -> bool:
+    def on_request(self, call: Call, tasks: trio.Nursery) -> bool:
         """See `Replica`."""
-        match request.method:
+        match call.method:
             case Method.PEER_REPLACE:
-                tasks.start_soon(answer_replace, self.node, request)
+                call.start(tasks, answer_replace, self.node, call)
             case Method.PEER_UPGRADE:
-                tasks.start_soon(answer_upgrade, self.level, self.node, self.address_of, request)
+                call.start(tasks, answer_upgrade, self.level, self.node, self.address_of, call)
             case Method.PEER_ADD | Method.PEER_REMOVE:
-                tasks.start_soon(answer_change, self.node, self.address_of, request)
+                call.start(tasks, answer_change, self.node, self.address_of, call)
             case Method.PEER_MEMBERS:
-                request.reply([int(Code.OK), *self.members().encode()])
+                call.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_DISK_IDS:
-                request.reply([int(Code.OK), *self._forming.disk_ids.encode()])
+                call.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:
                 return False
         return True
@@ -285,7 +304,7 @@ class RaftReplica(Replica):
     def status(self) -> ReplicaStatus:
         """See `Replica`."""
         node, scrub, status = self.node, self._scrub, self.node.status()
-        return {
+        told: ReplicaStatus = {
             "role": status.role.name.lower(),
             "mode": status.mode.name.lower(),
             "term": status.term,
@@ -320,6 +339,9 @@ class RaftReplica(Replica):
             ],
             "followers": [list(follower) for follower in self._followers.followers()],
         }
+        if self.settings.election_timeout_ms != ELECTION_MS:
+            told["election_timeout_ms"] = self.settings.election_timeout_ms
+        return told
 
     # --- its work ----------------------------------------------------------------------------------------------------
 
@@ -333,6 +355,7 @@ class RaftReplica(Replica):
         for task in (self._transport.run, self._form, self._report_roles, self._scrub.run, self._followers.run):
             tasks.start_soon(task)
         tasks.start_soon(self._watch_members)
+        tasks.start_soon(self._report_health)
         await self.node.run()
 
     async def _ask_disk_ids(self, peer: int) -> list[Any]:
@@ -377,6 +400,19 @@ class RaftReplica(Replica):
                 kind = "leader" if now[0] else "follower"
                 self.on_event({"event": kind, "term": now[1], "leader": now[2]})
             await self.node.role_change()
+
+    async def _report_health(self) -> None:
+        """Log it when this peer begins to refuse writes, and why. A shortage of its own disk is logged where it is found."""
+        before = False
+        while True:
+            await trio.sleep(LOOK_S)
+            node = self.node
+            now = (
+                bool(node.core.state.forked) or node.is_blocked() or (node.core.short_of_space() and not self.shortage)
+            )
+            if now and not before:
+                self.trouble(health(node))
+            before = now
 
     async def stop(self) -> None:
         """See `Replica`."""

@@ -150,6 +150,8 @@ class ReplicaStatus(TypedDict):
     """The group's membership in its log, as `Member`s."""
     followers: NotRequired[list[list[Any]]]
     """If it leads: what it knows of the other members, as `Follower`s."""
+    election_timeout_ms: NotRequired[int]
+    """Only if its settings have another one than the default."""
 
 
 class HostStatus(TypedDict, total=False):
@@ -157,6 +159,8 @@ class HostStatus(TypedDict, total=False):
 
     controllers_unheard_s: float
     """Since the controllers last told it the tokens, or since its start."""
+    refusal: str
+    """Only while its calls to the controllers are refused: why."""
     free_bytes: int
     """How much its databases can still grow, on the disk and in their maps."""
 

@@ -23,9 +23,10 @@ from pathlib import Path
 
 import trio
 
-from shardkv.peer.settings import PeerSettings
+from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
 from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
+from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
@@ -58,8 +59,8 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
+from shardkv.tools.cluster.setting_table import fields_of, option_name, wrong_option
 from shardkv.tools.cluster.settings import (
-    MAX_EXPORTS,
     MAX_GROUP_PEERS,
     GroupSpec,
     Manifest,
@@ -88,7 +89,7 @@ class WrongCall(ClusterError):
 
 @with_old_members
 @dataclass(frozen=True)
-class Layout:
+class Layout(Tuning):
     """What a new cluster consists of: `ctrl_peers` controllers, and `groups` shard groups of `replicas` peers.
 
     With `join`, all groups share the shards from the beginning. Otherwise group 1 owns all, and the others wait. Each
@@ -110,9 +111,9 @@ class Layout:
     def __post_init__(self) -> None:
         for name, most in (("ctrl_peers", MAX_GROUP_PEERS), ("replicas", MAX_GROUP_PEERS), ("groups", MAX_GROUPS)):
             if not 1 <= getattr(self, name) <= most:
-                raise WrongCall(f"--{name.replace('_', '-')} {getattr(self, name)}: it must be 1..{most}")
-        if not 0 <= self.keep_exports <= MAX_EXPORTS:
-            raise WrongCall(f"--keep-exports {self.keep_exports}: it must be 0..{MAX_EXPORTS}")
+                raise WrongCall(f"{option_name(name)} {getattr(self, name)}: it must be 1..{most}")
+        if wrong := wrong_option(fields_of(self)):
+            raise WrongCall(wrong)
         if self.store == "kvsrv" and self.ctrl_peers != 1:
             raise WrongCall(f"--ctrl-peers {self.ctrl_peers}: a kvsrv is one server")
 
@@ -126,13 +127,10 @@ class Layout:
         return Manifest(
             new_cluster_id(),
             groups,
-            self.shards,
-            self.store,
             join=self.join,
-            lease_reads=self.lease_reads,
-            keep_exports=self.keep_exports,
             redis=self.redis,
             source=self.source_hash,
+            **fields_of(self),
         )
 
     @property
@@ -147,7 +145,11 @@ USABLE_S = 60.0
 """How long the start of a cluster may take until it can be used."""
 
 END_S = 5.0
-"""How long a peer may take to end after each request or signal."""
+"""How long a peer may take to end after a signal."""
+
+HAND_OVER_S = END_S + 4 * ELECTION_MOST_MS / 1000
+"""The same after it has accepted a request to end. A leader waits for its successor for two of its longest election
+time-outs, and only the peer's own file says how long those are."""
 
 DELETED_S = 3.0
 """How long a group that has left may take to delete its shards. Then its peers are ended."""
@@ -524,7 +526,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         async def end(name: str, rpc: RpcClient) -> None:
             process = self.process(name)
             process.signal(signal.SIGCONT)
-            if await shut_down(rpc, addresses[name]) and await process.wait_ended(END_S):
+            if await shut_down(rpc, addresses[name]) and await process.wait_ended(HAND_OVER_S):
                 self.tell(f"{name} ended")
                 return
             for number in (signal.SIGTERM, signal.SIGKILL):
@@ -601,9 +603,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         if not self.manifest.local:
             address = (await self.present_addresses()).get(name) or self.address(name)
             if not await self._ask_to_end(address):
+                await self._require_ended({name: address})
                 raise ClusterError(f"{name} does not answer at {address}")
             async with network(self.manifest.cluster, self.manifest.token) as rpc:
-                with trio.move_on_after(END_S):  # so that it can be started again at once
+                with trio.move_on_after(HAND_OVER_S):  # so that it can be started again at once
                     while await peer_status(rpc, address) is not None:
                         await trio.sleep(ASK_AGAIN_S)
             return

@@ -1,4 +1,4 @@
-"""From the token in a log entry (`Operation.token`) to words."""
+"""From the token in a log entry (`Operation.token`) to words, and what is shown instead of a verifier."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from shardkv.peer.tokens import FILE, Grant, checked_grants
 from shardkv.raftlog import authors
-from shardkv.raftlog.codec import CodecError, loads
+from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.net.access import token_id
 
 _WORDS = {
@@ -39,8 +39,19 @@ def token_name(token: bytes | None, directory: Path, earlier: Iterable[Grant] = 
     return f"token {name}" if name else f"a token with the id {token.hex()}"
 
 
+def without_verifiers(value: bytes) -> bytes:
+    """A record of the controllers as it may be shown. In a list of tokens, each verifier becomes a text of the same length
+    with the token's id: who has a verifier can pose as a server."""
+    from shardkv.ctrler.config_store import unpack_grants  # which loads Trio
+
+    with suppress(CodecError):
+        for grant in unpack_grants(value):
+            value = value.replace(grant.verifier, f"hidden, its id: {token_id(grant.verifier).hex()}".encode())
+    return value
+
+
 @lru_cache(maxsize=64)
 def _names(file: Path, changed_ns: int) -> dict[bytes, str]:
     with suppress(OSError, CodecError):
-        return {token_id(grant.verifier): grant.name for grant in checked_grants(loads(file.read_bytes()))}
+        return {token_id(grant.verifier): grant.name for grant in checked_grants(loads_stored(file.read_bytes()))}
     return {}
