@@ -85,6 +85,7 @@ REPEATS_MAX = 64
 """The most requests for one change that wait for its reply. If there are more, the oldest is answered with MAYBE."""
 
 REPLACED = "another controller leads now; ask again"
+_FINISH, _CLEAN = "finish a change", "clean up"
 
 
 class QueuedChange:
@@ -199,6 +200,8 @@ class ControllerService:
         """How many requests of each token have a task."""
         self._knows_store = False
         """This peer leads, and its own state has everything that earlier leaders wrote."""
+        self._bugs: dict[str, str] = {}
+        """Which of the leader's own work has met a bug the last time, and the reason."""
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
@@ -256,6 +259,10 @@ class ControllerService:
             if _record(self.machine, view, CURRENT) is not None:
                 return OwnPast(self._repairs(view).epoch)
         return OwnPast()
+
+    def broken(self) -> str:
+        """See `shardkv.peer.host.Service`."""
+        return "; ".join(f"it cannot {work}: {why}" for work, why in self._bugs.items())
 
     def _standing(self, gid: int, names: dict[str, str] | None, view: ReadTxn) -> list[Any]:
         """The reply to STANDING. It is never BAD_REQUEST, by which peers know the controllers of earlier releases."""
@@ -407,15 +414,16 @@ class ControllerService:
             "cancelled": status.cancelled,
             "cleaned": status.cleaned,
             "left": {str(gid): count for gid, count in status.left.items()},
-            "trouble": status.trouble,
+            "trouble": self.broken() or status.trouble,
             "steps": steps,
             "waiting": [waiting.requests[0].args[0] for waiting in self._queue],
         }
 
-    async def _guarded(self, work: Callable[[], Any], request: Call | None = None) -> list[Any]:
-        """The reply of `work`, or the error reply for its exception. Also after a bug the work is only dropped: a stored
-        change would otherwise end each controller that takes it up."""
+    async def _guarded(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
+        """The reply of `work`, or the error reply for its exception. `what` is the request, or names the leader's own work.
+        Also after a bug that is only dropped: a stored change would otherwise end each controller that takes it up."""
         found: list[list[Any]] = []
+        bug = ""
         try:
             found.append(await work())
         except* CodecError as problems:
@@ -427,8 +435,10 @@ class ControllerService:
         except* (KvError, UnexpectedReply) as others:
             found.append(error(Code.MAYBE, str(leaves(others)[0])))
         except* Exception as bugs:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
-            reply = request.failure(bugs) if request else error(Code.MAYBE, contain(bugs, "a change", self._log))
-            found.insert(0, reply)
+            bug = contain(bugs, what, self._log) if isinstance(what, str) else ""
+            found.insert(0, what.failure(bugs) if isinstance(what, Call) else error(Code.MAYBE, bug))
+        if isinstance(what, str):
+            self._bugs = {name: why for name, why in (self._bugs | {what: bug}).items() if why}
         return found[0]
 
     # --- the work of the leader --------------------------------------------------------------------------------------
@@ -438,6 +448,7 @@ class ControllerService:
         while True:
             if not self.group.is_leader():
                 self._drop_queue()
+                self._bugs.clear()
                 await self.group.role_change()
                 continue
             async with trio.open_nursery() as nursery:
@@ -466,7 +477,7 @@ class ControllerService:
                 elif not await self._change(waiting):
                     await self._finish_running()
                 current = None
-            clean = await self._guarded(partial(self._clean, current)) == [Code.OK, True]
+            clean = await self._guarded(partial(self._clean, current), _CLEAN) == [Code.OK, True]
             self._wake = trio.Event()
             if not self._queue:
                 with trio.move_on_after(IDLE_S if clean else self._pause_s):
@@ -477,14 +488,14 @@ class ControllerService:
     async def _finish_running(self) -> int:
         """If a change is unfinished, finish it. Returns the number of the current configuration."""
         told = ""
-        while (reply := decode_reply(await self._with_cleanup(self._init), 1)).code is not Code.OK:
+        while (reply := decode_reply(await self._with_cleanup(self._init, _FINISH), 1)).code is not Code.OK:
             if reason_of(reply) != told:
                 told = reason_of(reply)
                 self._on_event({"event": "trouble", "text": f"controller: {told}"})
             await trio.sleep(CLEAN_S / 4)
         return number_of(reply)
 
-    async def _with_cleanup(self, work: Callable[[], Any], request: Call | None = None) -> list[Any]:
+    async def _with_cleanup(self, work: Callable[[], Any], what: Call | str) -> list[Any]:
         """As `_guarded`, and clean up after earlier changes meanwhile. A change may wait for hours, and a group that comes
         back must hear soon which shards it has lost or kept."""
 
@@ -493,12 +504,12 @@ class ControllerService:
                 with trio.move_on_after(self._pause_s):
                     await self._reported.wait()
                 self._reported = trio.Event()
-                await self._guarded(partial(self._clean, None))
+                await self._guarded(partial(self._clean, None), _CLEAN)
 
         self._reported = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(clean)
-            reply = await self._guarded(work, request)
+            reply = await self._guarded(work, what)
             nursery.cancel_scope.cancel()
         return reply
 
@@ -522,7 +533,7 @@ class ControllerService:
             waiting.reply(reply)
         sent = decode_reply(reply, 1)
         if sent.code is Code.OK:  # the client does not wait for the cleanup
-            await self._guarded(partial(self.controller.clean, number_of(sent), after_change=True))
+            await self._guarded(partial(self.controller.clean, number_of(sent), after_change=True), _CLEAN)
         return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: Call) -> list[Any]:

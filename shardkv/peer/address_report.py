@@ -46,6 +46,10 @@ class AddressReport:
         """It answers no calls."""
         refuse_unknown(call)
 
+    def broken(self) -> str:
+        """See `Service`. It outlives no bug."""
+        return ""
+
     def past(self, view: ReadTxn) -> OwnPast:
         """See `Service`."""
         return past_of(view)

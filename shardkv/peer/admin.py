@@ -89,13 +89,15 @@ async def answer_change(node: Node, address_of: Callable[[int], str | None], cal
 
 
 class Admin:
-    """Answers these calls for one peer. `port` gives the status of its TCP port, and `host` that of its other tasks."""
+    """Answers these calls for one peer. `port` gives the status of its TCP port, and `host` that of its other tasks. For
+    `broken` see `shardkv.peer.host.Service`."""
 
     def __init__(
         self,
         replica: Replica,
         port: Callable[[], dict[str, Any]],
         host: Callable[[], HostStatus],
+        broken: Callable[[], str],
         views: DiskViews,
         stop: trio.Event,
         tasks: trio.Nursery,
@@ -103,6 +105,7 @@ class Admin:
         self._replica = replica
         self._port = port
         self._host = host
+        self._broken = broken
         self._views = views
         self._stop = stop
         self._tasks = tasks
@@ -145,10 +148,12 @@ class Admin:
 
     def brief_status(self) -> BriefStatus:
         """How the peer is now, without what takes time for each shard."""
-        replica = self._replica
+        replica, status = self._replica, self._replica.status()
+        if status["health"] == "ok":
+            status["health"] = self._broken() or "ok"
         return {
             **self._info(),
-            **replica.status(),
+            **status,
             **self._host(),
             "commits": sum(engine.last_txnid() for engine in replica.engines),
             "map_used_bytes": replica.engines[-1].info().used_bytes,

@@ -49,6 +49,10 @@ class Service(Protocol):
         """What the peer's state says about epochs and shards."""
         ...
 
+    def broken(self) -> str:
+        """Which of its own work fails because of a bug, for the peer's `health`. Empty if none does."""
+        ...
+
     async def run(self) -> None:
         """Run until the peer ends."""
         ...
@@ -116,7 +120,7 @@ class _Host:
         self._views = DiskViews(settings.view_command, settings.directory)
         self._tokens: TokenWatch | None = None
         self._free_bytes: int | None = None
-        self._admin = Admin(replica, lambda: self._port.status(), self._status, self._views, stop, tasks)
+        self._admin = Admin(replica, lambda: self._port.status(), self._status, self._broken, self._views, stop, tasks)
         self._server = GroupServer(
             replica.node,
             replica.machine,
@@ -181,6 +185,9 @@ class _Host:
     def _past(self) -> OwnPast:
         with self._replica.reading() as txn:
             return OwnPast() if self._service is None else self._service.past(txn)
+
+    def _broken(self) -> str:
+        return "" if self._service is None else self._service.broken()
 
     def _status(self) -> HostStatus:
         status: HostStatus = {}

@@ -107,6 +107,22 @@ async def test_a_bug_after_a_wait_fails_only_its_request(tmp_path: Path, lease_r
     assert [replies[0][0], reply[0], len(failed)] == [Code.REFUSED, Code.REFUSED, 2]
 
 
+@pytest.mark.parametrize(("broken", "work"), [("init_controller", "finish a change"), ("clean", "clean up")])
+async def test_a_controller_is_unhealthy_while_a_bug_stops_its_own_work(broken: str, work: str, tmp_path: Path) -> None:
+    async def health_becomes(text: str) -> None:
+        with trio.fail_after(LIMIT_S):
+            while (await peer.call(Method.PEER_STATUS, []))[1]["health"] != text:
+                await trio.sleep(0.02)
+        assert (await peer.call(Control.STATUS, []))[1]["trouble"] == ("" if text == "ok" else text)
+
+    with pytest.MonkeyPatch.context() as patch, failed_requests():
+        patch.setattr(f"{SERVICE}.Controller.{broken}", bug)
+        async with running("controller", tmp_path) as peer:
+            await health_becomes(f"it cannot {work}: the server has a bug (IndexError); its log says where")
+            patch.undo()
+            await health_becomes("ok")
+
+
 def disk_fails(*args: Any) -> Any:
     raise CommitFailed("the disk")
 
