@@ -23,6 +23,7 @@ from pathlib import Path
 
 import trio
 
+from shardkv.failures import FAILED
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
 from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
@@ -581,9 +582,14 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 found.append(f"{name} died of a defect: {last_error(text)}; the traceback is in {process.log_file}")
         return found
 
+    def _failed_requests(self) -> list[str]:
+        """As `deaths`, for the bugs that peers have outlived (`shardkv.failures`)."""
+        said = ((name, str(e.get("text"))) for name, process in self.processes.items() for e in process.events(0))
+        return sorted({f"{name}: {text}" for name, text in said if text.startswith(FAILED)})
+
     async def damage(self) -> list[str]:
-        """What the peers found damaged on their disks, one line each."""
-        found = []
+        """What the peers found damaged on their disks, and the requests that a bug has failed, one line each."""
+        found = self._failed_requests()
         for peer in await self.status():
             name, scrubbed = peer["name"], peer["scrub"]["found"] if "scrub" in peer else 0
             events = self.process(name).events(0)

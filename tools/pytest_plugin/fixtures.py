@@ -69,6 +69,8 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     yield make
     for cluster in made:
         cluster.end()
+    if failed := [line for cluster in made for line in cluster._local._failed_requests()]:
+        pytest.fail("\n".join(failed), pytrace=False)
 
 
 @pytest.fixture

@@ -172,6 +172,33 @@ def test_a_disk_that_had_to_be_repaired_is_a_violation(tmp_path: Path) -> None:
     assert all("server-1-0 had to repair its disk" in line for line in outcome.findings) and outcome.findings
 
 
+FAILS_ITS_FIRST_WRITE = """
+import sys
+from shardkv.peer.server import GroupServer
+from shardkv.tools.serve import main
+right = GroupServer._write
+def once(self, call):
+    GroupServer._write = right
+    raise IndexError
+GroupServer._write = once
+sys.exit(main(sys.argv[1:]))
+"""
+
+
+@pytest.mark.process
+@pytest.mark.system
+def test_a_request_that_a_bug_has_failed_is_a_violation(tmp_path: Path) -> None:
+    """The peer goes on, and `Maybe` fits any history."""
+
+    def watch(meter: Meter, arena: Arena) -> None:
+        own(arena).cluster.process("server-1-0").program = ("-c", FAILS_ITS_FIRST_WRITE)
+
+    outcome = played(tmp_path, watch=watch, faults="kill-all", cycles=2)
+    assert outcome.verdict == VIOLATION and outcome.findings
+    assert all(line.startswith("server-1-0: a bug has failed a request") for line in outcome.findings)
+    shutil.rmtree(tmp_path / "cluster" / "logs")  # see tests/failed_requests.py
+
+
 def test_a_fork_is_found_in_the_journal_of_a_peer_that_has_started_again(tmp_path: Path) -> None:
     peer = make_peer(tmp_path / "peer")
     assert not saw_fork(peer)

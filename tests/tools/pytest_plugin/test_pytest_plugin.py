@@ -3,18 +3,21 @@ command of their page is run, and so are the tests of the example project."""
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 from collections.abc import Callable
 from functools import partial
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
 
 import shardkv.testing
 from shardkv.errors import Unavailable
+from shardkv.failures import FAILED
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.testing import (
     DiskConditions,
@@ -28,6 +31,7 @@ from shardkv.testing import (
     start_group,
 )
 from shardkv.tools.cluster.processes import is_locked
+from shardkv.tools.pytest_plugin import fixtures
 from shardkv.tools.pytest_plugin.items import without_seed
 from shardkv.tools.pytest_plugin.options import seed_range
 from shardkv.tools.sim.faults import FAULTS
@@ -92,6 +96,17 @@ def failures(output: str) -> list[tuple[str, str]]:
     """(the command that repeats it, trace) of each failure."""
     found = re.findall(r"^seed \d+: at \S+ virtual s, \d+ events, trace (\w+)\n(pytest .*)$", output, re.MULTILINE)
     return [(line, trace) for trace, line in found]
+
+
+@pytest.mark.process
+def test_a_request_that_a_bug_has_failed_fails_the_test_of_its_cluster(tmp_path: Path) -> None:
+    fixture = fixtures.shardkv_cluster.__wrapped__(Mock(), tmp_path)  # type: ignore[attr-defined]
+    with next(fixture)(ctrl_peers=1, groups=1, replicas=1) as cluster:
+        log = cluster._local.process("server-1-0").log_file
+    log.write_text(json.dumps({"event": "trouble", "text": f"{FAILED} (method 1)"}))
+    with pytest.raises(pytest.fail.Exception, match=f"^server-1-0: {FAILED}"):
+        next(fixture)
+    log.unlink()
 
 
 def test_the_page_has_all_names() -> None:
