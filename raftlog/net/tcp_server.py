@@ -488,6 +488,8 @@ class TcpServer:
         """Whether this peer belongs to another group of the same name."""
         self.members: Callable[[], object] = object
         """While this returns equal values, the answers of `incarnation_of`, `is_stranger` and `level` stay the same."""
+        self.on_bug: Callable[[Exception], str] | None = None
+        """Gets a bug in decoding requests, and returns why the connection is closed. Without it, `serve` raises."""
         self.clients = 0
         self.connections = 0
         self.counts = PortCounts()
@@ -870,8 +872,13 @@ class TcpServer:
             began, worked_s = trio.current_time(), thread_time() if others else 0.0
             try:
                 batch, more = next(batches)
-            except CodecError as error:
-                client.cut(str(error))
+            except Exception as error:  # tidy: it is not known which requests are lost, so the connection ends
+                if isinstance(error, CodecError):
+                    client.cut(str(error))
+                elif self.on_bug is not None:
+                    client.cut(self.on_bug(error))
+                else:
+                    raise
                 batch, more = [], False
             if batch:
                 client.take(len(batch), sum(request.size for request in batch))

@@ -13,6 +13,7 @@ from typing import Protocol
 import trio
 
 from shardkv.errors import leaves
+from shardkv.failures import contain
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
 from shardkv.methods import METHODS, Methods, Way
@@ -151,6 +152,7 @@ class _Host:
             limits=self._limits,
             level=replica.level.committed,
         )
+        self._port.on_bug = lambda problem: contain(problem, "a frame", replica.failed)
         replica.use_port(self._port)
 
     async def run(self) -> None:

@@ -21,6 +21,7 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.methods import METHODS
 from shardkv.peer.metrics import MetricsServer
 from shardkv.protocol import Code, Method, Put, SetStep, Transact, encode_command
+from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.store.engine import CommitFailed
 from shardkv.tools.cluster.processes import free_ports
@@ -167,6 +168,15 @@ async def test_in_a_folder_a_bug_fails_only_its_call(tmp_path: Path, caplog: pyt
                 await kv.put("k", b"v")
         assert (await kv.get("k")).value == b"v"
     assert len(failed) == 1 and FAILED in caplog.text
+
+
+async def test_a_bug_in_decoding_a_frame_closes_only_its_connection(tmp_path: Path) -> None:
+    async with running("group", tmp_path) as peer:
+        with pytest.MonkeyPatch.context() as patch, failed_requests() as failed:
+            patch.setattr("shardkv.raftlog.net.tcp_server._size", lambda args, size: bug() if args == [b"k"] else size)
+            with pytest.raises(CallFailed):
+                await peer.call(Method.GET, [b"k"])
+        assert len(failed) == 1 and code_of(await peer.call(Method.GET, [b"k"], Role.READ)) == Code.NO_KEY
 
 
 async def test_a_bug_closes_only_the_connection_of_a_monitor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
