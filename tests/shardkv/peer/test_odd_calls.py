@@ -15,8 +15,9 @@ from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.embedded import FolderServer
 from shardkv.failures import FAILED
+from shardkv.machine.group_machine import GroupMachine
 from shardkv.methods import METHODS, Way
-from shardkv.protocol import Code, Method, Tag
+from shardkv.protocol import STEPS, Code, Method, Tag
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.net.access import Role
 from tests.failed_requests import failed_requests
@@ -92,6 +93,8 @@ def test_each_method_has_a_row_and_each_of_them_and_each_command_an_example() ->
     assert set(METHODS) == set(Method)
     assert set(api.METHODS) == {*Method, *Control} == set(examples(""))
     assert set(COMMANDS) == set(Tag)
+    _, steps, otherwise = COMMANDS[Tag.TRANSACT]
+    assert {step[0] for step in (*steps, *otherwise)} == {kind.code for kind in STEPS.values()}
     for method, right in examples("").items():
         for args in right:
             api.METHODS[method].arguments(args)
@@ -122,6 +125,14 @@ async def test_a_peer_outlives_odd_commands(kind: str, seed: int, tmp_path: Path
             in_session = Odd([rng.randrange(3), rng.randrange(100), 0, 0, command], False)
             await send(peer, Method.WRITE, in_session, rng.choice(list(TOKENS)))
             await send(peer, Method.MOVE, Odd([0, 0, 0, 0, command], wrong), Role.PEER)
+
+
+def test_raft_can_ask_about_odd_commands_before_they_are_applied() -> None:
+    """It asks only on a full disk, and for a batch. An error would be Raft's, and end the peer."""
+    machine = GroupMachine(1)
+    for (command,), _ in odd_commands(Random(1)):
+        for data in (command, command[:-1]):
+            assert machine.grows(data) in (False, True) and machine.weight(data) >= 1
 
 
 async def test_a_peer_with_a_machine_of_ones_own_outlives_odd_arguments(tmp_path: Path) -> None:
