@@ -13,6 +13,7 @@ from typing import Protocol
 import trio
 
 from shardkv.errors import leaves
+from shardkv.failures import contain
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord
 from shardkv.methods import METHODS, Methods, Way
@@ -47,6 +48,10 @@ class Service(Protocol):
 
     def past(self, view: ReadTxn) -> OwnPast:
         """What the peer's state says about epochs and shards."""
+        ...
+
+    def broken(self) -> str:
+        """Which of its own work fails because of a bug, for the peer's `health`. Empty if none does."""
         ...
 
     async def run(self) -> None:
@@ -116,7 +121,7 @@ class _Host:
         self._views = DiskViews(settings.view_command, settings.directory)
         self._tokens: TokenWatch | None = None
         self._free_bytes: int | None = None
-        self._admin = Admin(replica, lambda: self._port.status(), self._status, self._views, stop, tasks)
+        self._admin = Admin(replica, lambda: self._port.status(), self._status, self._broken, self._views, stop, tasks)
         self._server = GroupServer(
             replica.node,
             replica.machine,
@@ -147,6 +152,7 @@ class _Host:
             limits=self._limits,
             level=replica.level.committed,
         )
+        self._port.on_bug = lambda problem: contain(problem, "a frame", replica.failed)
         replica.use_port(self._port)
 
     async def run(self) -> None:
@@ -181,6 +187,9 @@ class _Host:
     def _past(self) -> OwnPast:
         with self._replica.reading() as txn:
             return OwnPast() if self._service is None else self._service.past(txn)
+
+    def _broken(self) -> str:
+        return "" if self._service is None else self._service.broken()
 
     def _status(self) -> HostStatus:
         status: HostStatus = {}
