@@ -372,7 +372,7 @@ class RaftCore:
         """Append a membership with a new incarnation for a voter whose disk was lost. Returns the position, or why
         not. The change is safe when it is committed (see `shardkv.raftlog.membership`)."""
         state = self.state
-        state.now = now
+        state.at(now)
         self._check_quorum(now)
         if not isinstance(state.role, Leader):
             return ReplacementRefused("this peer does not lead")

@@ -520,7 +520,7 @@ def start_group(
     world: SimWorld | World, machine: Callable[[], StateMachine], peers: int = 3, *, gid: int = 1, **options: Any
 ) -> SimGroup:
     """Start a group of peers that run your own state machine. `machine` is called for each start of a peer. `options` are
-    further arguments of `SimGroup`."""
-    group = SimGroup(sim_world_of(world), gid, peers, machine, **options)
+    further arguments of `SimGroup`. The group begins at the newest level, as real peers do."""
+    group = SimGroup(sim_world_of(world), gid, peers, machine, **{"level": LEVEL, **options})
     group.start()
     return group
