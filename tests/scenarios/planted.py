@@ -51,7 +51,7 @@ OWN = (
                 "            DEAD.append(at)\n"
                 "            raise CorruptRecord('rows', b'k', 'planted')\n" + _APPLY,
             ),
-            Edit("shardkv.machine.kv_machine", "def _grows(", _DEAD + "def _grows("),
+            Edit("shardkv.machine.kv_machine", "def _too_new(", _DEAD + "def _too_new("),
         ),
     ),
     Mutant(

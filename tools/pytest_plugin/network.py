@@ -25,7 +25,6 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import is_ours, reproduce, state_if_any, uses
 from shardkv.tools.pytest_plugin.options import given, second_name
-from shardkv.user_files import write_private
 
 if TYPE_CHECKING:
     from shardkv.tools.pytest_plugin.network_page import Event
@@ -131,6 +130,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
 
 
 def _write_events(file: Path, test: str, world: World, events: list[Event]) -> None:
+    from shardkv.user_files import write_private
+
     if file.suffix == ".html":
         from shardkv.tools.pytest_plugin.network_page import page
 

@@ -13,7 +13,7 @@ from shardkv.client.api import Client
 from shardkv.client.watch import Watch
 from shardkv.errors import Refused
 from shardkv.machine import watches
-from shardkv.peer import server
+from shardkv.methods import METHODS
 from shardkv.protocol import Code, Method
 from shardkv.replies import Change
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
@@ -257,7 +257,7 @@ def test_every_position_leads_to_the_true_state() -> None:
 
 @pytest.mark.usefixtures("short_memory")
 def test_a_watch_works_with_peers_that_know_only_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "_READS", server._READS - {Method.CHANGES})
+    monkeypatch.delitem(METHODS, Method.CHANGES)
 
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=1)

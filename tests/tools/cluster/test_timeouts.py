@@ -74,6 +74,7 @@ def test_up_follows_the_file_of_the_cluster_and_keeps_own_values(tmp_path: Path)
 
 def test_up_names_the_running_peers_that_lack_a_new_value(tmp_path: Path, monkeypatch, capsys) -> None:
     up(tmp_path)
+    capsys.readouterr()  # a new cluster may say where its token is from
     monkeypatch.setattr(LocalCluster, "running", lambda self: ["server-1-1"])
     up(tmp_path)
     assert not capsys.readouterr().err
