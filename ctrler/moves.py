@@ -59,7 +59,7 @@ from shardkv.protocol import (
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
-from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, Window, noting_slow_bytes
 from shardkv.replies import (
     OK_FIELDS,
     Reply,
@@ -514,8 +514,9 @@ class Mover:
                 except trio.EndOfChannel:
                     return
                 began = trio.current_time()
-                reply = await self._command(target, "copy", chunk)
-                self._page.took(len(chunk.entries), max(read_s, trio.current_time() - began))
+                with noting_slow_bytes() as slow_at:
+                    reply = await self._command(target, "copy", chunk)
+                self._page.took(len(chunk.entries), max(read_s, max(slow_at, default=began) - began))
                 if reply.code not in (Code.OK, Code.RESUME, Code.INSTALLED):
                     raise self._unexpected(target, shard, "copy", reply)
                 if reply.code is not Code.OK:  # the copy continues at another position, or is complete

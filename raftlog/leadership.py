@@ -269,6 +269,7 @@ def on_heartbeat_reply(state: CoreState, leader: Leader, sender: PeerId, message
         leader.next_heartbeat = now
     progress.no_space = message.no_space
     progress.needs_snapshot = message.needs_snapshot
+    _time_link(progress, message.received, now)
     oldest = progress.oldest()
     if oldest is not None and oldest.lost(message.received, message.context, now - state.config.read_hedge_s):
         state.mark("append lost")
@@ -305,6 +306,17 @@ MEASURED_BYTES = 16 << 10
 """Fewer bytes under way say nothing about a link."""
 
 
+def _time_link(progress: Progress, received: int, now: float) -> None:
+    """The log has arrived at the peer up to `received`. Only the first news of an append counts: the reply to a heartbeat
+    does not wait for the peer's disk, and a slow disk needs a large window."""
+    if progress.inflight_bytes <= MEASURED_BYTES:
+        return
+    if arrived := [one for one in progress.inflight if progress.timed < one.last <= received]:
+        newest = arrived[-1]
+        progress.timed = newest.last
+        progress.window.took(newest.behind_bytes + newest.size_bytes, now - newest.at)
+
+
 def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -> None:
     """The peer has the log durably up to `match`."""
     assert match <= state.log.last.index, f"a peer holds {match}, we {state.log.last}"
@@ -315,8 +327,7 @@ def _advance(state: CoreState, leader: Leader, progress: Progress, match: int) -
         took_s = state.now - oldest.at
         # Only a part was acknowledged, or the append was sent again: it took at least as long as the last one.
         progress.took_s = took_s if oldest.last <= match else max(took_s, progress.took_s)
-    if progress.inflight_bytes > MEASURED_BYTES and (done := [one for one in progress.inflight if one.last <= match]):
-        progress.window.took(done[-1].behind_bytes + done[-1].size_bytes, state.now - done[-1].at)
+    _time_link(progress, match, state.now)
     if match > progress.match and match >= state.log.base.index:
         progress.acknowledged = state.log.id_at(match)
     progress.matched(match)

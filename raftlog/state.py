@@ -210,7 +210,9 @@ class Progress:
     inflight: deque[SentAppend] = field(default_factory=deque)
     inflight_bytes: int = 0
     window: Window = field(default_factory=lambda: Window(1 << 40))
-    """How many of them its link and disk take in good time. `RaftConfig.window_bytes` limits them, too."""
+    """How many of them its link carries in good time. `RaftConfig.window_bytes` limits them, too."""
+    timed: int = 0
+    """The end of the last append whose time has gone into `window`."""
     acknowledged: LogId = ZERO
     """The position at `match`, or an earlier one while the term there is not known. This field and the next three are
     for `shardkv.raftlog.rollback`."""

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
 QUEUE_S = 1.0
 """What is under way should take about this long. Heartbeats and small calls wait behind it."""
 FIRST_BYTES = 256 << 10
@@ -10,6 +14,25 @@ FIRST_PAGE_BYTES = 32 << 10
 """The same for one page, where many shards are read at once."""
 GROWTH = 4
 """A window grows to at most this many times what was tried: a link may be faster for a short burst."""
+
+_slow_at: ContextVar[list[float]] = ContextVar("slow_at")
+
+
+@contextmanager
+def noting_slow_bytes() -> Iterator[list[float]]:
+    """The list gets times at which the calls of this block still waited for bytes on a slow link. A write's time counts for
+    its window only up to the last of them. After that it waits for commits, and slow commits need a large window."""
+    times: list[float] = []
+    before = _slow_at.set(times)
+    try:
+        yield times
+    finally:
+        _slow_at.reset(before)
+
+
+def note_slow_bytes(at: float) -> None:
+    """For the task of a call: see `noting_slow_bytes`."""
+    _slow_at.get([]).append(at)
 
 
 class Window:

@@ -1,7 +1,8 @@
 """Signs of life, by which a caller tells a slow connection from a dead one.
 
 A caller asks for them in the handshake. They are replies to no call, also on the connection of a peer. `ALIVE` says that the
-connection works. `MOVING` also says that bytes are arriving for which the caller waits, so its time-outs begin again.
+connection works. `WORKING` also says that the server is busy with what the caller waits for, so its time-outs begin again.
+`MOVING` also says why: bytes are on a slow link. A client that has not asked gets only `WORKING`.
 
 **The rule**: a sign only postpones time-outs. It proves nothing about a request, a term or a log.
 """
@@ -17,7 +18,8 @@ import trio
 from shardkv.raftlog.net.frames import AT_WORK, encode_reply
 
 ALIVE: Final = encode_reply(AT_WORK, False)
-MOVING: Final = encode_reply(AT_WORK, None)
+WORKING: Final = encode_reply(AT_WORK, None)
+MOVING: Final = encode_reply(AT_WORK, True)
 SIGN_S = 1.0
 """A caller that sends, or waits for a reply, hears something at least this often."""
 SILENT_ROUNDS = 4

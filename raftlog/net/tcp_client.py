@@ -52,9 +52,10 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
-from shardkv.raftlog.net.life import SILENT, Silence
+from shardkv.raftlog.net.life import MOVING, SILENT, Silence
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, HandshakeRefused, Outbox, Troubles, dial
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
+from shardkv.raftlog.window import note_slow_bytes
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.tcp_server import TcpServer
@@ -119,7 +120,7 @@ class TcpTransport:
         """This is where the same peer listens. What arrives there slowly goes to `on_moving`. Its clients are told while
         messages leave slowly, because their writes and reads wait for those."""
         port.on_moving = lambda peer: self.on_moving(peer)
-        self._tell_clients = port.say_at_work
+        self._tell_clients = partial(port.say_at_work, MOVING)
 
     def set_address(self, peer: int, address: Address) -> None:
         """Use this address for the peer from now on. It may be a new peer."""
@@ -236,7 +237,7 @@ class TcpTransport:
         with suppress(trio.BrokenResourceError, CodecError):
             while data := await stream.receive_some(RECEIVE_BYTES):
                 silence.heard = True
-                if any((AT_WORK, None) in decode_replies(body) for body in deframer.feed(bytes(data))):
+                if any((AT_WORK, True) in decode_replies(body) for body in deframer.feed(bytes(data))):
                     self.on_moving(peer)
                     self._tell_clients()
         scope.cancel()
@@ -309,6 +310,8 @@ class _Connection:
         self._out_bytes = 0
         self._heard = self._busy = float("-inf")
         """When data arrived last, and when it was part of a long reply or said that the server is working."""
+        self.slow_at = float("-inf")
+        """When the server has last said `MOVING`."""
         self.silence = Silence()
         self.wake = trio.Event()
         self.closed = False
@@ -438,7 +441,8 @@ class _Connection:
     def answered(self, number: int, body: Any) -> None:
         """Handle a reply. The caller may be gone. A reply to a request that was not sent is ignored."""
         if number == AT_WORK:
-            self._busy = self._heard if body is None else self._busy
+            self._busy = self._busy if body is False else self._heard
+            self.slow_at = self._heard if body is True else self.slow_at
             return
         call = None if number in self.unsent else self._remove(number)
         if call is not None:
@@ -574,10 +578,15 @@ class TcpRpcClient:
         return connection is not None and connection.is_moving(trio.current_time())
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:
-        call.timeout_s, call.deadline = timeout_s, trio.current_time() + timeout_s
+        began = trio.current_time()
+        call.timeout_s, call.deadline = timeout_s, began + timeout_s
         if call.deadline < self._next_late.deadline:
             self._next_late.deadline = call.deadline
-        return await connection.wait(number, call)
+        try:
+            return await connection.wait(number, call)
+        finally:
+            if connection.slow_at > began:
+                note_slow_bytes(connection.slow_at)
 
     async def _end_late(self) -> None:
         """Fail every call at its deadline."""

@@ -49,7 +49,7 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     in_parts,
 )
-from shardkv.raftlog.net.life import ALIVE, MOVING, SIGN_S, Arrivals
+from shardkv.raftlog.net.life import ALIVE, MOVING, SIGN_S, WORKING, Arrivals
 from shardkv.raftlog.net.newcomers import STRANGER, Newcomer, Newcomers
 from shardkv.raftlog.net.tcp_link import NO_TLS, RECEIVE_BYTES, Outbox, Troubles, receive, tune
 from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
@@ -575,7 +575,7 @@ class TcpServer:
             self._flush = trio.Event()
             self.flush()
 
-    def say_at_work(self) -> None:
+    def say_at_work(self, sign: bytes = WORKING) -> None:
         """Tell the clients that wait that the server is working on their requests. Otherwise they would time out and send
         them again, which takes even longer."""
         now = trio.current_time()
@@ -583,7 +583,7 @@ class TcpServer:
             self._say_at_work_from = now + AT_WORK_S
             for client in self._open:
                 if client.outstanding_bytes >= LARGE_BYTES or client.queued or (client.arrivals and client.outstanding):
-                    client.say(MOVING)
+                    client.say(sign if client.arrivals else WORKING)
 
     def status(self) -> dict[str, Any]:
         """The key `port` of PEER_STATUS (`shardkv.peer.status`)."""

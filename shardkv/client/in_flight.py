@@ -12,7 +12,7 @@ import trio
 
 from shardkv.errors import KvError, Maybe, Unavailable
 from shardkv.protocol import MAX_PAGE_BYTES
-from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window
+from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, noting_slow_bytes
 
 CALLS_AT_ONCE = 64
 """How many requests of one `get_many` or `put_many` are on their way to a group at the same time."""
@@ -52,17 +52,21 @@ class InFlightBytes:
         self.expected = self._window.size_bytes // CALLS_AT_ONCE
         """What a call of unknown size counts."""
 
-    async def use(self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None) -> T:
-        """Run `call` when there is space for it. The other arguments are those of `enter`."""
+    async def use(
+        self, size: int | None, call: Callable[[], Awaitable[T]], deadline_s: float | None, *, is_write: bool = False
+    ) -> T:
+        """Run `call` when there is space for it. `size` and `deadline_s` are those of `enter`."""
         taken = await self.enter(size, deadline_s)
         silent, under_way, began = False, self._taken, trio.current_time()
         try:
-            result = await call()
+            with noting_slow_bytes() as slow_at:
+                result = await call()
         except (Unavailable, Maybe):
             silent = True
             raise
         else:
-            self._window.took(under_way, trio.current_time() - began)
+            ended = max(slow_at, default=began) if is_write else trio.current_time()
+            self._window.took(under_way, ended - began)
             return result
         finally:
             self.leave(taken, silent=silent)

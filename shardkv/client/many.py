@@ -275,7 +275,7 @@ class _Batches(Generic[T]):
 
         self._check_silence(batch.shard)
         try:
-            return await in_flight.use(self._size(batch), send, self._limit)
+            return await in_flight.use(self._size(batch), send, self._limit, is_write=isinstance(self, _Puts))
         except Unavailable as error:
             if not has_turn:  # no request to this group has ended, also none of other calls
                 self._groups.why[self._owner(batch.shard)] = str(error)

@@ -4,7 +4,6 @@ to a real one takes no virtual time, and needs a thread."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -73,14 +72,19 @@ class OwnPeers:
     def __init__(self, world: World, monkeypatch: pytest.MonkeyPatch, folder: Path, **options: Any) -> None:
         self.world = world
         self.events: list[dict[str, Any]] = []
+        self.writers: list[MemoryWriter] = []
         self._disks = Disks()
         self._options = {"cert": folder / "server.pem", **options}
         monkeypatch.setattr(raft_replica, "open_disk", self._disks.open)
-        monkeypatch.setattr(raft_replica, "ThreadWriter", partial(MemoryWriter, world))
+        monkeypatch.setattr(raft_replica, "ThreadWriter", self._writer)
         monkeypatch.setattr(raft_replica, "make_ballast", lambda directory: True)
         monkeypatch.setattr(peer_host, "watch_disk", no_watch)
         (folder / "server.pem").write_text(certificate_text("server"))
         self.start_group(0)
+
+    def _writer(self, *args: Any, **options: Any) -> MemoryWriter:
+        self.writers.append(MemoryWriter(self.world, *args, **options))
+        return self.writers[-1]
 
     def start_group(self, gid: int) -> list[Host]:
         """One of three peers."""

@@ -25,6 +25,7 @@ from shardkv.raftlog.node import Node
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.settings import operators_token
+from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.simnet import LinkConditions, World
 from shardkv.tools.simnet.tcp import End
 from tests.tools.simnet.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
@@ -194,6 +195,23 @@ async def test_a_new_peer_is_filled_once(
         while not (found := await find_members(trial.rpc, 1, addresses(1))) or not found.membership.is_voter(3):
             await trio.sleep(1)
     assert len(installed) == (limits is not None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("work", "most_commits"), [("put_many", 25), ("move", 40)])
+async def test_slow_commits_are_not_taken_for_a_slow_link(begin: Begin, work: str, most_commits: int) -> None:
+    data, commit_s = {f"k{number}": bytes(10_000) for number in range(1500)}, 0.8
+    async with begin(data if work == "move" else None) as trial:
+        trial.peers.start_group(2)
+        await trio.sleep(2)
+        for writer in trial.peers.writers:
+            writer.conditions = DiskConditions(commit_s=(commit_s, commit_s))
+        began = trial.world.now()
+        if work == "move":
+            await ControllerClient(trial.rpc, CONTROLLERS).join({2: addresses(2)}, deadline_s=None)
+        else:
+            await trial.kv.put_many(data, check=True)
+        assert trial.world.now() - began < most_commits * commit_s
 
 
 # --- silent is not alive -----------------------------------------------------------------------------------------------
