@@ -255,6 +255,8 @@ PACKET_BYTES = 1 << 10
 """They also have while a longer frame is incomplete."""
 MOVING_S = 0.5
 """For so long after that, or after the server has said that it is at work, no call is late."""
+UNSEEN_BYTES_PER_S = 2 << 20
+"""A server without signs of life does not say that a request is arriving. Its calls have time for their bytes at this speed."""
 _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: WrongServer, Answer.DENIED: Denied}
 
 
@@ -321,6 +323,7 @@ class _Connection:
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
         self.limits = PROTOCOL_LIMITS
+        self.has_signs = True
         self._deframer = Deframer()
         self.scope = trio.CancelScope()
 
@@ -350,7 +353,7 @@ class _Connection:
                 call = self.calls[number]
                 call.out_bytes = size
                 if not call.firm:
-                    call.deadline = max(call.deadline, now + call.timeout_s)
+                    call.deadline = max(call.deadline, now + call.timeout_s + self.unseen_s())
         if taken:
             self.silence.asked.set()
         if len(taken) == len(self.unsent):
@@ -358,6 +361,10 @@ class _Connection:
         else:
             self.unsent = {number: data for number, data in self.unsent.items() if number not in taken}
         return list(taken.values())
+
+    def unseen_s(self) -> float:
+        """See `UNSEEN_BYTES_PER_S`."""
+        return 0.0 if self.has_signs else self._out_bytes / UNSEEN_BYTES_PER_S
 
     def _fail_too_long(self) -> None:
         most = self.limits.item_bytes
@@ -570,7 +577,7 @@ class TcpRpcClient:
         """Wait as `call` does, for a request that was queued or sent before."""
         call.keep = keep
         connection.silence.asked.set()
-        return self._reply(connection, number, call, timeout_s)
+        return self._reply(connection, number, call, timeout_s + connection.unseen_s())
 
     def is_moving(self, address: str, gid: int | None) -> bool:
         """Whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not lost."""
@@ -608,7 +615,7 @@ class TcpRpcClient:
                 address = self._routes.get(connection.address, connection.address)
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True)
                 stream, welcome = await dial(parse_address(address), hello, self._token)
-                cluster, connection.limits = welcome.cluster, welcome.limits
+                cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"
                 connection.stream = stream
@@ -616,7 +623,7 @@ class TcpRpcClient:
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
-                await self._talk(connection, stream, welcome.signs)
+                await self._talk(connection, stream)
         except HandshakeRefused as refused:
             why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer, TurnedAway)
         except WrongCertificate as error:
@@ -629,9 +636,9 @@ class TcpRpcClient:
         finally:
             connection.close(why, failure)
 
-    async def _talk(self, connection: _Connection, stream: Stream, signs: bool) -> None:
+    async def _talk(self, connection: _Connection, stream: Stream) -> None:
         async with stream, trio.open_nursery() as nursery:
-            if signs:
+            if connection.has_signs:
                 nursery.start_soon(connection.close_if_silent)
             nursery.start_soon(self._receive, connection, stream, nursery.cancel_scope)
             with suppress(trio.BrokenResourceError):

@@ -348,12 +348,12 @@ class SharedRpcClient(TcpRpcClient):
             for one in (*self.copies, *(wire.socket for wire in wires.values())):
                 disown(one.fileno())
 
-    async def _talk(self, connection: _Connection, stream: Stream, signs: bool) -> None:
+    async def _talk(self, connection: _Connection, stream: Stream) -> None:
         key = connection.address, connection.gid
         wire = self.wires[key] = Wire(self, connection, stream)
         try:
             async with trio.open_nursery() as nursery:
-                if signs:
+                if connection.has_signs:
                     nursery.start_soon(connection.close_if_silent)
                 nursery.start_soon(wire.keep_reading)
                 await wire.keep_sending()

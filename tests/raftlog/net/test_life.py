@@ -124,6 +124,18 @@ async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: Wo
         assert failed.value.sent
 
 
+async def test_a_long_request_has_more_time_at_a_server_without_signs(
+    world: World, server: TcpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tcp_server, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
+    await trio.sleep(1)
+    async with TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
+        began = world.now()
+        with pytest.raises(CallFailed, match="no answer"):
+            await rpc.call("server:7000", 1, [bytes(1 << 20)], gid=GID, timeout_s=1)
+        assert world.now() - began == pytest.approx(1.5, abs=0.1)
+
+
 async def test_a_server_that_has_promised_no_signs_may_be_silent(
     server: TcpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
