@@ -45,7 +45,7 @@ class NodeLimits:
     snapshot_retry_s: float = 0.5
     """A chunk of a snapshot is sent again if there is no reply in this time, and no bytes move to the peer."""
     snapshot_patience_s: float = 10.0
-    """A transfer fails if nothing has moved for this long."""
+    """A transfer fails without a reply in this time. The time in which bytes move to the peer does not count."""
     snapshot_age_s: float = 120.0
     """A transfer that takes longer is reported to the operator, again and again after this time."""
     snapshot_reserve_bytes: int = 64 << 20

@@ -472,9 +472,9 @@ class SnapshotSender:
     async def _send_chunks(self, peer: PeerId, reader: SnapshotReader) -> None:
         node, limits, state = self._node, self._node.limits, self._node.core.state
         size = node.rsm.live.size_bytes(node.rsm.machine.tables)
-        begun = moved = told = trio.current_time()
+        begun = told = trio.current_time()
         used = node.rsm.writer.engine.info().used_bytes
-        sent, may_drop = 0, False
+        sent, may_drop, silent_s = 0, False, 0.0
         while isinstance(state.role, Leader):
             reply = self._reply
             number, after = (0, b"") if reply is None else (reply.wanted, reply.after)
@@ -483,12 +483,12 @@ class SnapshotSender:
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
             SEND.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
-            has_moved = await self._wait_for_reply(peer)
+            if await self._wait_for_reply(peer):
+                sent, silent_s = sent + len(data), 0.0
+            else:
+                silent_s += limits.snapshot_retry_s
             now = trio.current_time()
-            if has_moved:
-                moved = now
-                sent += len(data)
-            if now - moved > limits.snapshot_patience_s or (self._reply is not None and self._reply.installed):
+            if silent_s > limits.snapshot_patience_s or (self._reply is not None and self._reply.installed):
                 return
             space = SnapshotSpace.ENOUGH if self._reply is None else self._reply.space
             asks = space is SnapshotSpace.IF_STATE_DROPPED
@@ -510,19 +510,18 @@ class SnapshotSender:
                 return
 
     async def _wait_for_reply(self, peer: PeerId) -> bool:
-        """Wait until the next chunk is due, or the same one again. Returns whether the peer gave any sign. While bytes
+        """Wait until the next chunk is due, or the same one again. Returns whether the peer has replied. While bytes
         move to it, the chunk is on its way, and a reply that asks for it again is one to an earlier copy."""
-        node, before, has_moved = self._node, self._reply, False
+        node, before, has_replied = self._node, self._reply, False
         while True:
             self._moved = trio.Event()
             with trio.move_on_after(node.limits.snapshot_retry_s):
                 await self._moved.wait()
-                has_moved = True
+                has_replied = True
             role = node.core.state.role
             progress = role.progress.get(peer) if isinstance(role, Leader) else None
             if self._reply != before or not progress or node.clock() - progress.moved > node.limits.snapshot_retry_s:
-                return has_moved
-            has_moved = True
+                return has_replied
 
     def _takes_room(self, used_bytes: int) -> bool:
         """state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow much

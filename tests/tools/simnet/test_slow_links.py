@@ -22,6 +22,7 @@ from shardkv.protocol import Method
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.snapshot import SnapshotSender
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.settings import operators_token
@@ -195,6 +196,22 @@ async def test_a_new_peer_is_filled_once(
         while not (found := await find_members(trial.rpc, 1, addresses(1))) or not found.membership.is_voter(3):
             await trio.sleep(1)
     assert len(installed) == (limits is not None)
+
+
+@pytest.mark.slow
+async def test_a_snapshot_whose_bytes_move_and_are_never_answered_is_given_up(
+    begin: Begin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader sends one at a time, so other peers may be waiting."""
+    ended = trio.Event()
+    monkeypatch.setattr(SnapshotSender, "on_reply", lambda *given: None)
+    monkeypatch.setattr(Node, "snapshot_ended", lambda *given, **named: ended.set())
+    async with begin(SMALL, node_limits=SHORT_LOG) as trial:
+        await trio.sleep(3)
+        trial.world.net.conditions = LinkConditions(bytes_per_s=BYTES_PER_S)
+        trial.peers.start(1, 3, 4, await change_members(trial.rpc, 1, addresses(1), Method.PEER_ADD, [3, 4], 10))
+        with trio.fail_after(120):
+            await ended.wait()
 
 
 @pytest.mark.slow
