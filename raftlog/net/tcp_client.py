@@ -256,7 +256,7 @@ PACKET_BYTES = 1 << 10
 MOVING_S = 0.5
 """For so long after that, or after the server has said that it is at work, no call is late."""
 UNSEEN_BYTES_PER_S = 2 << 20
-"""A server without signs of life does not say that a request is arriving. Its calls have time for their bytes at this speed."""
+"""A server without signs of life does not say that a request is arriving. Its calls have time for this speed."""
 _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: WrongServer, Answer.DENIED: Denied}
 
 
