@@ -166,7 +166,7 @@ class PeerWitness:
                 connection.welcomed = True
             elif connection.hello.kind is Kind.PEER:
                 to = connection.hello.to
-                for message in decode_messages(body):
+                for message in decode_messages(body) if out == connection.called else ():  # else signs of life
                     self._sent(to, message) if out else self._received(message)
             elif not connection.called:
                 self._client(connection, out, body)

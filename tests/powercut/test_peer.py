@@ -29,6 +29,7 @@ from shardkv.raftlog.net.frames import (
     encode_reply,
     encode_request,
 )
+from shardkv.raftlog.net.life import ALIVE, MOVING
 from shardkv.raftlog.storage import LOG_TABLES, index_key, read_hard, write_hard
 from shardkv.raftlog.types import Entry, EntryKind, HardState, LogId, Membership
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -97,6 +98,14 @@ def test_an_acknowledged_entry_is_owed_until_a_later_leader_has_another_one_ther
     assert talks.hears(append(1, LogId(1, 1), LogId(1, 2)))["promised"] == [3, 2]  # of an older leader: not obeyed
     assert talks.hears(append(3, LogId(2, 2), LogId(3, 3)))["promised"] == [2, 2]
     assert (talks.says(AppendReply(3, 3))["promised"], talks.owed()["term"]) == ([3, 3], 3)
+
+
+def test_signs_of_life_owe_nothing() -> None:
+    talks = Talks()
+    before = talks.owed()
+    talks.tape.say(1, encode_batch([MOVING])[0], out=False)
+    talks.tape.say(2, encode_batch([ALIVE])[0])
+    assert talks.owed() == before
 
 
 def test_a_snapshot_that_is_acknowledged_is_owed() -> None:
