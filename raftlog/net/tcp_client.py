@@ -52,9 +52,10 @@ from shardkv.raftlog.net.frames import (
     encode_message_bytes,
     encode_request,
 )
-from shardkv.raftlog.net.life import SILENT, Silence
+from shardkv.raftlog.net.life import MOVING, SILENT, Silence
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, HandshakeRefused, Outbox, Troubles, dial
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
+from shardkv.raftlog.window import note_slow_bytes
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.tcp_server import TcpServer
@@ -119,7 +120,7 @@ class TcpTransport:
         """This is where the same peer listens. What arrives there slowly goes to `on_moving`. Its clients are told while
         messages leave slowly, because their writes and reads wait for those."""
         port.on_moving = lambda peer: self.on_moving(peer)
-        self._tell_clients = port.say_at_work
+        self._tell_clients = partial(port.say_at_work, MOVING)
 
     def set_address(self, peer: int, address: Address) -> None:
         """Use this address for the peer from now on. It may be a new peer."""
@@ -236,7 +237,7 @@ class TcpTransport:
         with suppress(trio.BrokenResourceError, CodecError):
             while data := await stream.receive_some(RECEIVE_BYTES):
                 silence.heard = True
-                if any((AT_WORK, None) in decode_replies(body) for body in deframer.feed(bytes(data))):
+                if any((AT_WORK, True) in decode_replies(body) for body in deframer.feed(bytes(data))):
                     self.on_moving(peer)
                     self._tell_clients()
         scope.cancel()
@@ -254,6 +255,8 @@ PACKET_BYTES = 1 << 10
 """They also have while a longer frame is incomplete."""
 MOVING_S = 0.5
 """For so long after that, or after the server has said that it is at work, no call is late."""
+UNSEEN_BYTES_PER_S = 2 << 20
+"""A server without signs of life does not say that a request is arriving. Its calls have time for this speed."""
 _REFUSALS: dict[Answer, Callable[[str], CallFailed]] = {Answer.WRONG_SERVER: WrongServer, Answer.DENIED: Denied}
 
 
@@ -309,6 +312,8 @@ class _Connection:
         self._out_bytes = 0
         self._heard = self._busy = float("-inf")
         """When data arrived last, and when it was part of a long reply or said that the server is working."""
+        self.slow_at = float("-inf")
+        """When the server has last said `MOVING`."""
         self.silence = Silence()
         self.wake = trio.Event()
         self.closed = False
@@ -318,6 +323,7 @@ class _Connection:
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
         self.limits = PROTOCOL_LIMITS
+        self.has_signs = True
         self._deframer = Deframer()
         self.scope = trio.CancelScope()
 
@@ -347,7 +353,7 @@ class _Connection:
                 call = self.calls[number]
                 call.out_bytes = size
                 if not call.firm:
-                    call.deadline = max(call.deadline, now + call.timeout_s)
+                    call.deadline = max(call.deadline, now + call.timeout_s + self.unseen_s())
         if taken:
             self.silence.asked.set()
         if len(taken) == len(self.unsent):
@@ -355,6 +361,10 @@ class _Connection:
         else:
             self.unsent = {number: data for number, data in self.unsent.items() if number not in taken}
         return list(taken.values())
+
+    def unseen_s(self) -> float:
+        """See `UNSEEN_BYTES_PER_S`."""
+        return 0.0 if self.has_signs else self._out_bytes / UNSEEN_BYTES_PER_S
 
     def _fail_too_long(self) -> None:
         most = self.limits.item_bytes
@@ -438,7 +448,8 @@ class _Connection:
     def answered(self, number: int, body: Any) -> None:
         """Handle a reply. The caller may be gone. A reply to a request that was not sent is ignored."""
         if number == AT_WORK:
-            self._busy = self._heard if body is None else self._busy
+            self._busy = self._busy if body is False else self._heard
+            self.slow_at = self._heard if body is True else self.slow_at
             return
         call = None if number in self.unsent else self._remove(number)
         if call is not None:
@@ -566,7 +577,7 @@ class TcpRpcClient:
         """Wait as `call` does, for a request that was queued or sent before."""
         call.keep = keep
         connection.silence.asked.set()
-        return self._reply(connection, number, call, timeout_s)
+        return self._reply(connection, number, call, timeout_s + connection.unseen_s())
 
     def is_moving(self, address: str, gid: int | None) -> bool:
         """Whether bytes have just moved for which the calls to this server may be waiting. Then they are slow, not lost."""
@@ -574,10 +585,15 @@ class TcpRpcClient:
         return connection is not None and connection.is_moving(trio.current_time())
 
     async def _reply(self, connection: _Connection, number: int, call: _Call, timeout_s: float) -> Any:
-        call.timeout_s, call.deadline = timeout_s, trio.current_time() + timeout_s
+        began = trio.current_time()
+        call.timeout_s, call.deadline = timeout_s, began + timeout_s
         if call.deadline < self._next_late.deadline:
             self._next_late.deadline = call.deadline
-        return await connection.wait(number, call)
+        try:
+            return await connection.wait(number, call)
+        finally:
+            if connection.slow_at > began:
+                note_slow_bytes(connection.slow_at)
 
     async def _end_late(self) -> None:
         """Fail every call at its deadline."""
@@ -599,7 +615,7 @@ class TcpRpcClient:
                 address = self._routes.get(connection.address, connection.address)
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True)
                 stream, welcome = await dial(parse_address(address), hello, self._token)
-                cluster, connection.limits = welcome.cluster, welcome.limits
+                cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"
                 connection.stream = stream
@@ -607,7 +623,7 @@ class TcpRpcClient:
                     stream.socket.close()
                     why = f"this is cluster {cluster.hex()}, not {self._cluster.hex()}"
                     raise HandshakeRefused(why, Answer.WRONG_SERVER)
-                await self._talk(connection, stream, welcome.signs)
+                await self._talk(connection, stream)
         except HandshakeRefused as refused:
             why, failure = f"refused: {refused}", _REFUSALS.get(refused.answer, TurnedAway)
         except WrongCertificate as error:
@@ -620,9 +636,9 @@ class TcpRpcClient:
         finally:
             connection.close(why, failure)
 
-    async def _talk(self, connection: _Connection, stream: Stream, signs: bool) -> None:
+    async def _talk(self, connection: _Connection, stream: Stream) -> None:
         async with stream, trio.open_nursery() as nursery:
-            if signs:
+            if connection.has_signs:
                 nursery.start_soon(connection.close_if_silent)
             nursery.start_soon(self._receive, connection, stream, nursery.cancel_scope)
             with suppress(trio.BrokenResourceError):

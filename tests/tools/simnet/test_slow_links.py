@@ -22,9 +22,11 @@ from shardkv.protocol import Method
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.node import Node
+from shardkv.raftlog.snapshot import SnapshotSender
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.settings import operators_token
+from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.simnet import LinkConditions, World
 from shardkv.tools.simnet.tcp import End
 from tests.tools.simnet.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
@@ -194,6 +196,39 @@ async def test_a_new_peer_is_filled_once(
         while not (found := await find_members(trial.rpc, 1, addresses(1))) or not found.membership.is_voter(3):
             await trio.sleep(1)
     assert len(installed) == (limits is not None)
+
+
+@pytest.mark.slow
+async def test_a_snapshot_whose_bytes_move_and_are_never_answered_is_given_up(
+    begin: Begin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A leader sends one at a time, so other peers may be waiting."""
+    ended = trio.Event()
+    monkeypatch.setattr(SnapshotSender, "on_reply", lambda *given: None)
+    monkeypatch.setattr(Node, "snapshot_ended", lambda *given, **named: ended.set())
+    async with begin(SMALL, node_limits=SHORT_LOG) as trial:
+        await trio.sleep(3)
+        trial.world.net.conditions = LinkConditions(bytes_per_s=BYTES_PER_S)
+        trial.peers.start(1, 3, 4, await change_members(trial.rpc, 1, addresses(1), Method.PEER_ADD, [3, 4], 10))
+        with trio.fail_after(120):
+            await ended.wait()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("work", "most_commits"), [("put_many", 25), ("move", 40)])
+async def test_slow_commits_are_not_taken_for_a_slow_link(begin: Begin, work: str, most_commits: int) -> None:
+    data, commit_s = {f"k{number}": bytes(10_000) for number in range(1500)}, 0.8
+    async with begin(data if work == "move" else None) as trial:
+        trial.peers.start_group(2)
+        await trio.sleep(2)
+        for writer in trial.peers.writers:
+            writer.conditions = DiskConditions(commit_s=(commit_s, commit_s))
+        began = trial.world.now()
+        if work == "move":
+            await ControllerClient(trial.rpc, CONTROLLERS).join({2: addresses(2)}, deadline_s=None)
+        else:
+            await trial.kv.put_many(data, check=True)
+        assert trial.world.now() - began < most_commits * commit_s
 
 
 # --- silent is not alive -----------------------------------------------------------------------------------------------
