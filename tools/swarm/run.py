@@ -26,7 +26,6 @@ from shardkv.errors import KvError, leaves
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import LEVEL, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.checker.history import History, Op
@@ -409,6 +408,8 @@ class Run:
     def _keep_a_quorum(self, group: SimGroup, rng: Random) -> None:
         good = [peer for peer, name in sorted(group.names.items()) if not self.nemesis.bad(name)]
         kept = set(rng.sample(good, group._membership.quorum))
+        if self.shape.full_leaders:  # the others must be a majority without the leader
+            kept.update([peer for peer in good if peer not in kept][:1])
         for peer in sorted(group.names):
             if peer not in kept:
                 group.crash(peer)
@@ -451,12 +452,10 @@ class Run:
 
     async def _leaders(self) -> None:
         """Each group has one. In some worlds it is short of space then, and another peer must take over, or writes would be
-        refused for good; unless so many have said that they are short, also peers that are gone now, that this is right."""
+        refused for good; but only if those that run are a majority without it. Otherwise that would be right."""
         for group in self.nemesis.groups():
             node = group.peers[await group.wait_leader(CONVERGE_S + 1)].node
-            role = node.core.state.role
-            short = sum(bool(one.no_space) for one in role.progress.values()) if isinstance(role, Leader) else 0
-            if self.shape.full_leaders and len(group.names) - short > group._membership.quorum:
+            if self.shape.full_leaders and len(group.peers) > group._membership.quorum:
                 node.no_space = True
 
     async def _finished(self, controller: Controller) -> None:
