@@ -188,7 +188,7 @@ def without_secrets(text: str) -> str:
         is_base64 = len(word[0]) >= 24 and word[0].lower() != word[0] != word[0].upper()
         return HIDDEN if is_base64 or HIDDEN in word[0] or re.search("(?i)[0-9a-f]{8}", word[0]) else word[0]
 
-    in_groups = r"(?i)\b[0-9a-f]{2,}(?:[ :_-][0-9a-f]{2,}){9,}"
+    in_groups = r"(?i)\b[0-9a-f]{2,}(?:(?:[ :_-][0-9a-f]{2,}){9,}|(?:[ _-][0-9a-f]{2,}){5,})"
     # What is left beside hidden digits may be the rest of a token with a typing error.
     return re.sub(rf"(?:[\w+/]|{re.escape(HIDDEN)})+", checked, re.sub(in_groups, HIDDEN, text))
 

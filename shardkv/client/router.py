@@ -244,7 +244,8 @@ class Router:
                 self.ask()
                 with trio.move_on_after(TELL_S[0] if trio.current_effective_deadline() == inf else inf):
                     await self._asked.wait()
-                self.tell(self.refusal())
+                if self.answers == answers:
+                    self.tell(self.refusal())
         finally:
             self._waiting -= 1
             self._limit_query()

@@ -564,7 +564,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         denied: dict[str, str] = {}
         async with network(manifest.cluster, manifest.token) as rpc:
             asked = {name: at for name, at in addresses.items() if name not in paused}
-            answers = await peer_statuses(rpc, asked, 1.0, denied)
+            answers = await peer_statuses(rpc, asked, denied=denied)
         found = []
         for name, address in addresses.items():
             gid, peer = split_name(name) or self._numbers(name)

@@ -16,7 +16,7 @@ from shardkv.client.group_caller import after_a_lost_reply
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.machine import Applied, NotLeader, NotTaken, Operation, OperationOutcome, Unknown, plain
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TooLong, Untrusted
+from shardkv.raftlog.net.base import CallFailed, RpcClient, TooLong, TurnedAway, Untrusted
 from shardkv.raftlog.types import ZERO
 
 ANSWER_S = 1.0
@@ -104,7 +104,7 @@ class CommandClient:
                 self._addresses[peer], self._method, list(operation), gid=self._gid, timeout_s=ANSWER_S
             )
         except CallFailed as error:
-            if isinstance(error, Denied | Untrusted | TooLong):
+            if isinstance(error, TurnedAway | TooLong) and not isinstance(error, Untrusted):  # that may be replaced
                 self._refusing.add(peer)
             return (Unknown if error.sent else NotTaken)(str(error))
         outcome = self._decoded(reply)

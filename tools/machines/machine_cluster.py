@@ -95,7 +95,8 @@ class ProcessGroup(ProcessCluster):
         """Send a command until there is a reply, and return that. The command takes effect exactly once.
 
         Raises `ClusterError` if a peer has ended because of an error, or if there is no reply after `deadline_s`. The
-        command may then have taken effect.
+        command may then have taken effect. Raises `shardkv.Refused` if all peers refuse it, or `shardkv.Maybe` if a reply
+        was lost before.
         """
         async with TcpRpcClient(token=find_token()) as rpc:
             client = CommandClient(rpc, self.controllers, SystemRandom(), self._need_no_deaths, gid=GID)

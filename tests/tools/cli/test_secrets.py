@@ -26,6 +26,7 @@ from shardkv.tools.cluster.old_keys import access_lines
 from shardkv.tools.cluster.peer_calls import peer_row
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, certificate_files, need_manifest
 from shardkv.tools.inspect.export import BadFile, ExportReader
+from shardkv.user_files import without_secrets
 from tests.tools.cluster.test_init_tls import command, controller
 
 TOKEN = Token(Random(1).randbytes(32))
@@ -205,6 +206,22 @@ async def test_a_call_without_a_deadline_logs_that_it_is_refused(make, use, nurs
     nursery.start_soon(kv.lock("k", 5).acquire if use == "lock" else lambda: kv.get("k", deadline_s=None))
     await trio.sleep(100)
     assert caplog.messages == ["shardkv: refused, and trying again: wrong authority"] * 2
+
+
+async def test_a_call_that_raises_refused_does_not_log_that_it_tries_again(nursery, autojump_clock, caplog):
+    async def call(*arguments, **options):
+        raise Denied("no such token")
+
+    kv = make_client(SimpleNamespace(call=call, start_soon=nursery.start_soon), ["a:1"], rng=Random(0))
+    with pytest.raises(shardkv.Refused):
+        await kv.get("k", deadline_s=None)
+    assert not caplog.messages
+
+
+def test_a_token_in_groups_with_a_typing_error_is_hidden():
+    assert without_secrets("9f86 d081 884c 7d65 9a2f eaa0 c55a d015 a3bg 4f1b 2b0b 822c d15d 6c15 b0f0 0a08") == (
+        "(hidden) (hidden)"
+    )
 
 
 def test_top_shows_who_refuses():

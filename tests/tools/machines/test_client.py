@@ -13,7 +13,7 @@ from shardkv import Maybe, Refused, Unavailable
 from shardkv.client.api import find_token
 from shardkv.protocol import COMMAND_BYTES_MAX, Code
 from shardkv.raftlog.machine import StateMachine
-from shardkv.raftlog.net.base import CallFailed, Denied
+from shardkv.raftlog.net.base import CallFailed, Denied, TurnedAway, Untrusted
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessGroup, Simulation, start_group
 from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
@@ -101,6 +101,8 @@ async def test_only_a_reply_that_says_so_means_no_effect(reply, error) -> None:
     ("replies", "error"),
     [
         ([Denied("no"), Denied("no")], Refused),
+        ([TurnedAway("no"), TurnedAway("no")], Refused),
+        ([Untrusted("no"), Untrusted("no"), b"done"], None),
         ([[Code.NOT_LEADER, 1, None], [Code.TOO_LARGE, "no"]], Refused),
         ([CallFailed("lost", sent=True), Denied("no"), Denied("no")], Maybe),
         ([Denied("no"), CallFailed("down", sent=False), Denied("no"), b"done"], None),
