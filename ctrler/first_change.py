@@ -18,23 +18,42 @@ from shardkv.protocol import Code, Method
 from shardkv.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_of
 
 REBUILD_THEM = "these controllers are new, and a first configuration would hide its keys. Run `shardkv ctrl rebuild`"
+CATCH_UP_S = 2.0
+
+
+def _held(rows: Sequence[ShardStatus]) -> set[tuple[int, str, int]]:
+    return {(row.shard, row.state, row.num) for row in rows if row.state not in ("absent", "staging")}
 
 
 def has_a_past(rows: Sequence[ShardStatus], given: Collection[int], num: int) -> bool:
     """Whether a group with these shards was in another configuration than the first one, `num`, which gives it these.
     They may all be there already: `up --from` installs them first."""
-    held = {(row.shard, row.state, row.num) for row in rows if row.state not in ("absent", "staging")}
+    held = _held(rows)
     return bool(held) and held != {(shard, "serving", num) for shard in given}
 
 
-async def _fits(group: ShardGroup, config: ShardConfig, deadline_s: float, *, heard: bool = False) -> bool:
-    """`heard`: a peer has said that the group has had shards. The one that answers may be behind. Raises `Unavailable`."""
+async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
+    """As any of its peers has them. Raises `Unavailable`."""
     body = await group.call(Method.STATUS, [], deadline_s=deadline_s, attempt_s=deadline_s / 4)
     reply = decode_reply(body, OK_FIELDS[Method.STATUS])
-    rows = statuses_of(reply) if reply.code is Code.OK else []
-    if heard and not any(row.num for row in rows):
-        return False
-    return not has_a_past(rows, config.shards_of(group.gid), config.num)
+    return statuses_of(reply) if reply.code is Code.OK else []
+
+
+async def _fits(group: ShardGroup, config: ShardConfig, deadline_s: float, *, heard: bool = False) -> bool:
+    """`heard`: a peer has said that the group has had shards. Raises `Unavailable`.
+
+    The peer that answers may be behind, and have only some of the shards that `up --from` has just installed, or none.
+    It gets `CATCH_UP_S` to show them all."""
+    given, rows = config.shards_of(group.gid), await _shards_of(group, deadline_s)
+    if not has_a_past(rows, given, config.num) and (not heard or any(row.num for row in rows)):
+        return True
+    wanted = {(shard, "serving", config.num) for shard in given}
+    with trio.move_on_after(CATCH_UP_S), suppress(Unavailable):
+        while _held(rows) < wanted:
+            await trio.sleep(CATCH_UP_S / 20)
+            if _held(rows := await _shards_of(group, deadline_s)) == wanted:
+                return True
+    return False
 
 
 async def refuse_a_past(config: ShardConfig, groups: Sequence[ShardGroup], heard: Collection[int]) -> None:
