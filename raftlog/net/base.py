@@ -142,7 +142,7 @@ class Transport(Protocol):
 class RpcClient(Protocol):
     """Calls servers by their address: "host:port", or a name in simulations.
 
-    A client that loses a request only together with its connection also has `is_moving`, as `TcpRpcClient`.
+    A client that has connections also has `is_moving`, as `TcpRpcClient`.
     """
 
     requests_sent: int

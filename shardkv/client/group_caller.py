@@ -6,8 +6,8 @@ until the deadline.
 
 **Lost frames.** On a bad network a lost request or reply looks like silence. So a small request that may be repeated
 is sent again when its reply is late, while the first one is still waiting. The first reply counts. Earlier replies
-tell when a reply is late (`RoundTrip`). TCP loses nothing while its connection lives. There only the other peers are
-asked, and not even they while bytes move on that connection.
+tell when a reply is late (`RoundTrip`). Nothing is sent again while bytes move on a connection that has the request,
+and a page is asked for only once on each connection: it may wait behind others on a slow link.
 
 **The rule**: a group that is slow must not get more work because it is slow. That limits all repeated requests
 (`REPEATS_MAX`), and makes the client more patient after each timeout (`ATTEMPT_MAX_S`).
@@ -56,6 +56,7 @@ up would only wait, longer and longer, if it loses more frames."""
 ATTEMPTS_AT_ONCE = 1024
 """With so many attempts in progress a group is crowded. A server reads no more requests of one client, so further ones
 would only time out and be sent again."""
+_PAGES = (Method.SCAN, Method.GET_MANY, Method.READ_SHARD, Method.BACKUP_PAGE)
 _STEPS_OF_MOVES = (Method.MOVE, Method.READ_SHARD)
 
 
@@ -149,7 +150,7 @@ class GroupCaller:
             raise ValueError(f"group {gid} has no addresses")
         self.rpc = rpc
         self.is_moving: Callable[[str, int], bool] | None = getattr(rpc, "is_moving", None)
-        """See `RpcClient`. None if the network may lose a request without a word."""
+        """See `RpcClient`. None on a simulated network of messages."""
         self.gid = gid
         self.addresses = tuple(addresses)
         self._rng = rng
@@ -423,7 +424,7 @@ class _RepeatedRequest:
         self._sent: dict[str, float] = {}
         """When each peer was last sent a request."""
         self._holding: set[str] = set()
-        """The peers that have the request or will get it, unless their connection ends."""
+        """The peers that were asked for a page on a connection, and have not answered."""
         self._gone: set[str] = set()
         """The peers that cannot be reached."""
         self._ended, self._next = trio.open_memory_channel[tuple[str, Attempt]](float("inf"))
@@ -444,12 +445,12 @@ class _RepeatedRequest:
 
     def _is_moving(self) -> bool:
         is_moving = self._caller.is_moving
-        return is_moving is not None and any(is_moving(server, self._caller.gid) for server in self._holding)
+        return is_moving is not None and any(is_moving(server, self._caller.gid) for server in self._sent)
 
     def _wait(self, nursery: trio.Nursery, server: str, began: float, reply: Awaitable[Any]) -> None:
         self._out += 1
         self._sent[server] = began
-        if self._caller.is_moving and not self._request.free:
+        if self._caller.is_moving and self._request.method in _PAGES:
             self._holding.add(server)
 
         async def wait() -> None:
@@ -464,7 +465,7 @@ class _RepeatedRequest:
             if due >= request.until:
                 due = float("inf")  # send no more; the requests that are waiting end by themselves
             elif due <= trio.current_time():
-                if not self._is_moving() and (request.free or server in self._holding or caller.may_repeat()):
+                if request.free or (not self._is_moving() and (server in self._holding or caller.may_repeat())):
                     self._send(nursery, server)
                     if caller.likely_leader != server and caller.likely_leader not in self._gone:
                         self._send(nursery, caller.likely_leader)
