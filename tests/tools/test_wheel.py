@@ -10,7 +10,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -153,8 +152,7 @@ def build(source: Path, what: str) -> subprocess.CompletedProcess[str]:
 def test_an_sdist_is_whole_and_an_editable_install_of_it_makes_the_links(tmp_path: Path) -> None:
     copy_without_links(tmp_path / "zip")
     assert build(tmp_path / "zip", "sdist").returncode == 0
-    with tarfile.open(tmp_path / f"zip/dist/shardkv-{VERSION}.tar.gz") as archive:
-        archive.extractall(tmp_path, filter="data")
+    subprocess.run(["tar", "-xf", f"zip/dist/shardkv-{VERSION}.tar.gz"], cwd=tmp_path, check=True)
     source = tmp_path / f"shardkv-{VERSION}"
     folders = tuple(f"{house}/" for house in HOUSES)
     assert {path for path in Tree(CHECKOUT).paths if path.startswith(folders)} <= set(Tree(source).paths)

@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
@@ -103,8 +102,7 @@ def test_the_tests_of_the_locks_of_redis_py(python: Path, url: str, tmp_path: Pa
     """They are in its source package."""
     version = run(python, "-c", "import redis; print(redis.__version__)").strip()
     run(*pip(), "download", *OPTIONS, "--no-deps", "--no-binary", "redis", f"redis=={version}", cwd=tmp_path)
-    with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as source:
-        source.extractall(tmp_path, filter="data")
+    run("tar", "--no-same-owner", "-xf", next(tmp_path.glob("*.tar.gz")), cwd=tmp_path)
     tests = ("tests/test_lock.py", "tests/test_asyncio/test_lock.py")
     folder = tmp_path / f"redis-{version}"
     said = run(python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests, f"--redis-url={url}/0", cwd=folder)
