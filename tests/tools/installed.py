@@ -13,6 +13,7 @@ import sys
 import sysconfig
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -75,11 +76,12 @@ class Install:
         return self.run(self.python, "-m", *shlex.split(line), *less, "--basetemp", cwd / "data", cwd=cwd)
 
 
-def pip() -> list[str]:
+@cache
+def pip() -> tuple[str, ...]:
     """The start of a pip command: the environment's own, or that of the interpreter it was made from."""
     base = f"{sys.base_prefix}/bin/python{sys.version_info[0]}.{sys.version_info[1]}"
     for python in (sys.executable, base):
-        command = [python, "-m", "pip"]
+        command = (python, "-m", "pip")
         if not subprocess.run([*command, "--version"], capture_output=True).returncode:
             return command
     pytest.skip("there is no pip")
@@ -136,7 +138,9 @@ def install_release(folder: Path, release: str) -> Path:
     if not has_commit(release):
         pytest.skip(f"this checkout does not have the commit {release}")
     make_environment(folder)
-    source = f"git+file://{CHECKOUT}@{release}"
+    (source := folder / "source").mkdir()  # from a git URL, pip would copy the whole history
+    files = subprocess.run(["git", "-C", CHECKOUT, "archive", release], stdout=subprocess.PIPE, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", source], input=files, check=True)
     options = ("--no-deps", "--no-build-isolation", "--no-compile")  # we have setuptools, and use few modules
     subprocess.run([*pip(), "--python", folder / "bin/python", "-q", "install", *options, source], check=True)
     return folder / "bin/python"

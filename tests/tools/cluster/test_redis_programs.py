@@ -77,7 +77,7 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The interpreter of an environment that has the programs."""
     folder = tmp_path_factory.mktemp("programs")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
-    install = [*pip(), "--python", folder / "bin/python", "install", *OPTIONS, *PACKAGES]
+    install = [*pip(), "--python", folder / "bin/python", "install", "--no-compile", *OPTIONS, *PACKAGES]
     done = subprocess.run(install, capture_output=True, text=True, timeout=LIMIT_S)
     if done.returncode:
         pytest.skip(f"pip cannot install the programs: {done.stderr.strip().splitlines()[-1]}")
