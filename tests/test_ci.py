@@ -89,7 +89,7 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
         assert hangs.read(1) + hangs.read(1) == b"\n\n"
         ci.send_signal(signal.SIGTERM)
         ci.communicate()
-    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 5)
+    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 7)
 
 
 def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
