@@ -55,6 +55,11 @@ class EngineFenced(StoreError):
     """The engine was fenced, because its peer is ending. Nothing reaches the disk any more."""
 
 
+def bad_key(table: str, key: bytes) -> StoreError:
+    """The error for a key that is empty or too long."""
+    return StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
+
+
 class ReadTxn(Protocol):
     """Reads all tables as they were at one commit. Use it only inside its `with` block and on one thread."""
 
@@ -92,6 +97,14 @@ class WriteTxn(ReadTxn, Protocol):
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
         """Store a payload. With `append`, the key must be greater than all keys of the table; otherwise `StoreError`
         is raised."""
+        ...
+
+    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """`put` for each (key, payload), at a fraction of the cost. No key may occur twice. After an error, some may be
+        stored.
+
+        :meta private:
+        """
         ...
 
     def delete(self, table: str, key: bytes) -> bool:

@@ -50,11 +50,12 @@ from shardkv.store.engine import (
     NumberedReadTxn,
     StoreError,
     WriteTxn,
+    bad_key,
 )
 from shardkv.store.engine import CannotOpen as CannotOpen
 from shardkv.store.failpoints import durable_step
 from shardkv.store.map_size import SETTING, fitting_size, map_size
-from shardkv.store.records import PROGRESS_RECORDS, open_record, seal
+from shardkv.store.records import PROGRESS_RECORDS, open_record, open_records, seal
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp, write_stamp
 
 MAX_READERS = 126
@@ -161,10 +162,7 @@ class _Txn:
             if reverse:
                 yield from self._backward(cursor, table, start, stop)
             elif _seek(cursor, start):
-                for key, record in cursor.iternext():
-                    if stop is not None and key >= stop:
-                        return
-                    yield key, open_record(table, key, record)
+                yield from open_records(table, cursor.iternext(), stop)
         except lmdb.Error as error:
             raise StoreError(f"scan of table {table!r}: {error}") from error
         finally:
@@ -197,13 +195,25 @@ class _WriteTxn(_Txn):
         """See `WriteTxn.put`."""
         db = self._db(table)
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
+            raise bad_key(table, key)
         if self._long and not append and (table, key) in self._long:
             self._txn.delete(key, db=db)  # LMDB would keep all its pages, and `verify_pages` take that for damage
         if len(payload) > _SHORT_BYTES:
             self._long.add((table, key))
         if not self._txn.put(key, seal(table, key, payload), append=append, db=db):
             raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last one")
+
+    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn.put_rows`."""
+        db = self._db(table)
+        if self._long or any(len(payload) > _SHORT_BYTES or not 0 < len(key) <= MAX_KEY_BYTES for key, payload in rows):
+            for key, payload in rows:  # with long records, the calls are a small part of the cost
+                self.put(table, key, payload, append=append)
+            return
+        with self._txn.cursor(db) as cursor:
+            _, added = cursor.putmulti([(key, seal(table, key, payload)) for key, payload in rows], append=append)
+        if added != len(rows):
+            raise StoreError(f"append to {table!r}: a key is not above the last one")
 
     def delete(self, table: str, key: bytes) -> bool:
         """See `WriteTxn.delete`."""

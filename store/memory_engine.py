@@ -24,9 +24,10 @@ from shardkv.store.engine import (
     NumberedReadTxn,
     StoreError,
     WriteTxn,
+    bad_key,
 )
 from shardkv.store.overlay import Item, Layer
-from shardkv.store.records import open_record, seal
+from shardkv.store.records import open_record, open_records, seal
 
 MAP_SIZE_BYTES = 1 << 40
 PAGE_SIZE_BYTES = 4096
@@ -221,8 +222,7 @@ class MemoryReadTxn:
         self, table: str, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """See `ReadTxn.scan`."""
-        for key, record in self._scan_records(table, start, stop, reverse=reverse):
-            yield key, open_record(table, key, record)
+        return open_records(table, self._scan_records(table, start, stop, reverse=reverse), None)
 
     def last(self, table: str, start: bytes = b"", stop: bytes | None = None) -> tuple[bytes, bytes] | None:
         """See `ReadTxn.last`."""
@@ -251,12 +251,18 @@ class MemoryWriteTxn(MemoryReadTxn):
         """See `WriteTxn.put`."""
         self._table(table)
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
+            raise bad_key(table, key)
         if append:
             last = next(self._scan_records(table, b"", None, reverse=True), None)
             if last is not None and key <= last[0]:
                 raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last, {last[0].hex()}")
         self._put(table, key, seal(table, key, payload))
+
+    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn.put_rows`."""
+        self._table(table)
+        for key, payload in rows:
+            self.put(table, key, payload, append=append)
 
     def delete(self, table: str, key: bytes) -> bool:
         """See `WriteTxn.delete`."""

@@ -16,12 +16,12 @@ A crash loses the layers and nothing else: the database has what the last flush 
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Protocol
 
-from shardkv.store.engine import MAX_KEY_BYTES, ReadTxn, StoreError, WriteTxn
+from shardkv.store.engine import MAX_KEY_BYTES, ReadTxn, StoreError, WriteTxn, bad_key
 
 Item = tuple[bytes, bytes | None]
 
@@ -58,6 +58,15 @@ class Layer:
         self._fresh.append(key)
         writes[key] = value
         return size + len(key) + ENTRY_OVERHEAD_BYTES
+
+    def put_all(self, items: Sequence[Item]) -> int:
+        """`put` for each item. No key may occur twice."""
+        new = dict(items)
+        if not self.writes.keys().isdisjoint(new):
+            return sum(self.put(key, value) for key, value in items)
+        self.writes.update(new)
+        self._fresh += new
+        return sum(map(len, new)) + sum(map(len, filter(None, new.values()))) + len(new) * ENTRY_OVERHEAD_BYTES
 
     def _ordered(self) -> list[bytes]:
         ordered, fresh = self._sorted, self._fresh
@@ -241,7 +250,7 @@ class Overlay:
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
         """See `WriteTxn.put`. The write is pending until a flush."""
         if not 0 < len(key) <= MAX_KEY_BYTES:
-            raise StoreError(f"a key of {len(key)} bytes in table {table!r}, allowed are 1 to {MAX_KEY_BYTES}")
+            raise bad_key(table, key)
         if append:
             last = self.last(table)
             if last is not None and key <= last[0]:
@@ -251,21 +260,26 @@ class Overlay:
         except KeyError:
             raise self._no_table(table) from None
 
-    def _write(self, table: str, key: bytes, payload: bytes | None) -> None:
-        self._active_bytes += self._active[table].put(key, payload)
+    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn.put_rows`."""
+        layer = self._layers(table)[0]
+        if append or not all(0 < len(key) <= MAX_KEY_BYTES for key, _ in rows):
+            for key, payload in rows:
+                self.put(table, key, payload, append=append)
+        else:
+            self._active_bytes += layer.put_all(rows)
 
     def delete(self, table: str, key: bytes) -> bool:
         """See `WriteTxn.delete`."""
         if self.get(table, key) is None:
             return False
-        self._write(table, key, None)
+        self._active_bytes += self._active[table].put(key, None)
         return True
 
     def delete_range(self, table: str, start: bytes, stop: bytes | None, *, limit: int | None = None) -> int:
         """See `WriteTxn.delete_range`. Use a limit: each deleted key is a pending write."""
-        doomed = [key for key, _ in islice(self.scan(table, start, stop), limit)]
-        for key in doomed:
-            self._write(table, key, None)
+        doomed = [(key, None) for key, _ in islice(self.scan(table, start, stop), limit)]
+        self._active_bytes += self._active[table].put_all(doomed)
         return len(doomed)
 
     # --- flushing ------------------------------------------------------------------------------------------------
@@ -284,12 +298,16 @@ class Overlay:
         def job(txn: WriteTxn) -> None:
             # Sorted here, because the other thread may be sorting the layer at the same time.
             for table, layer in frozen.items():
-                for key in sorted(layer.writes):
-                    payload = layer.writes[key]
+                writes = layer.writes
+                rows: list[tuple[bytes, bytes]] = []
+                for key in sorted(writes):
+                    payload = writes[key]
                     if payload is None:
                         txn.delete(table, key)
                     else:
-                        txn.put(table, key, payload)
+                        rows.append((key, payload))
+                if rows:
+                    txn.put_rows(table, rows)
 
         return job
 

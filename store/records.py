@@ -12,8 +12,9 @@ a bit has changed, and also if it is in the wrong place. LMDB 0.9 has no checksu
 
 from __future__ import annotations
 
-import zlib
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from zlib import crc32
 
 from shardkv.store.engine import CorruptRecord
 
@@ -40,33 +41,53 @@ OVERHEAD_BYTES = 5
 PROGRESS_RECORDS = 1 << 13
 """Long reads report their progress each time after this many records."""
 
-_VERSION = bytes([RECORD_VERSION])
+_VERSION = RECORD_VERSION << 32
+"""With the checksum added, this number is the first five bytes of a record."""
 
 
 @lru_cache(maxsize=4096)
 def _head_crc(table: str, key_bytes: int) -> int:
     name = table.encode()
-    return zlib.crc32(len(name).to_bytes(2, "big") + name + key_bytes.to_bytes(2, "big"))
-
-
-def _crc(table: str, key: bytes, payload: bytes | memoryview) -> int:
-    return zlib.crc32(payload, zlib.crc32(key, _head_crc(table, len(key))))
+    return crc32(len(name).to_bytes(2, "big") + name + key_bytes.to_bytes(2, "big"))
 
 
 def seal(table: str, key: bytes, payload: bytes) -> bytes:
     """The record for this payload at this place."""
-    return _VERSION + _crc(table, key, payload).to_bytes(4, "big") + payload
+    return (_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(OVERHEAD_BYTES, "big") + payload
 
 
 def open_record(table: str, key: bytes, record: bytes) -> bytes:
     """The payload of a record. Raises `CorruptRecord` if the record is damaged."""
-    if len(record) < OVERHEAD_BYTES:
-        raise CorruptRecord(table, key, f"it has {len(record)} bytes, which is too short")
-    if record[0] != RECORD_VERSION:
-        raise CorruptRecord(table, key, f"it has version {record[0]}, but this program knows {RECORD_VERSION}")
     payload = record[OVERHEAD_BYTES:]
-    stored = int.from_bytes(record[1:OVERHEAD_BYTES], "big")
-    computed = _crc(table, key, payload)
-    if stored != computed:
-        raise CorruptRecord(table, key, f"its checksum is {stored:08x}, but its contents give {computed:08x}")
+    computed = crc32(payload, crc32(key, _head_crc(table, len(key))))
+    if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
+        raise _damage(table, key, record, computed)
     return payload
+
+
+def open_records(
+    table: str, records: Iterable[tuple[bytes, bytes]], stop: bytes | None
+) -> Iterator[tuple[bytes, bytes]]:
+    """The (key, payload) of each (key, record), until a key is `stop` or greater. It does what `open_record` does, without a
+    call for each record."""
+    key_bytes, head = -1, 0
+    for key, record in records:
+        if stop is not None and key >= stop:
+            return
+        if len(key) != key_bytes:
+            key_bytes = len(key)
+            head = _head_crc(table, key_bytes)
+        payload = record[OVERHEAD_BYTES:]
+        computed = crc32(payload, crc32(key, head))
+        if record[:OVERHEAD_BYTES] != (_VERSION + computed).to_bytes(OVERHEAD_BYTES, "big"):
+            raise _damage(table, key, record, computed)
+        yield key, payload
+
+
+def _damage(table: str, key: bytes, record: bytes, computed: int) -> CorruptRecord:
+    if len(record) < OVERHEAD_BYTES:
+        return CorruptRecord(table, key, f"it has {len(record)} bytes, which is too short")
+    if record[0] != RECORD_VERSION:
+        return CorruptRecord(table, key, f"it has version {record[0]}, but this program knows {RECORD_VERSION}")
+    stored = int.from_bytes(record[1:OVERHEAD_BYTES], "big")
+    return CorruptRecord(table, key, f"its checksum is {stored:08x}, but its contents give {computed:08x}")
