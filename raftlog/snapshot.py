@@ -4,7 +4,9 @@
 `SnapshotSender` reads the leader's state in one read transaction and sends it in chunks. `SnapshotReceiver` writes
 them into the slot of state/ that is not live (`shardkv.raftlog.storage.state_tables`). When the snapshot is complete
 and its hash is right, it replaces the state in one step. A peer receives one snapshot at a time, and sends one
-to a voter and one to a learner. Each chunk is acknowledged before the next one is sent.
+to a voter and one to a learner. Each chunk is acknowledged before the next one is sent; the sender reads the next one
+meanwhile. The receiver stores several chunks in one commit, so an acknowledged chunk may be only in its memory. That does
+no harm: after a restart it begins again with the first chunk.
 
 **The rule of this module**: the old state stays whole until the new one is complete. A peer deletes its state earlier
 only if there is no space for both and the leader allows it.
@@ -19,7 +21,7 @@ The sender gives up if the space for that becomes short (`snapshot_reserve_bytes
 **Space.** The first chunk says how large the state is. If the receiver has no space for it beside its own state, it
 asks the leader whether it may delete its own first (`leadership.may_drop_state`). If it may not, or if even that is
 not enough, it says so and waits. It goes on voting meanwhile. The size is only an estimate, so the receiver checks
-its free space before each chunk. A commit without space would end the peer.
+its free space before each commit. A commit without space would end the peer.
 
 The data of a chunk is CBOR: `[state hash, the group's time, [[table, key, payload], ...]]`.
 """
@@ -28,12 +30,15 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from hashlib import blake2b
+from itertools import groupby
+from operator import itemgetter
 from typing import Any, Protocol
 
 import trio
 
-from shardkv.raftlog.codec import CodecError, array, dumps, loads
+from shardkv.raftlog.codec import CodecError, array, dumps, head, loads
 from shardkv.raftlog.core import RaftCore
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import StateMachine
@@ -53,6 +58,7 @@ from shardkv.raftlog.storage import (
     write_reset,
 )
 from shardkv.raftlog.types import ZERO, LogId, Membership, PeerId
+from shardkv.raftlog.window import QUEUE_S, Window
 from shardkv.store.engine import NumberedReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step, failpoint
 from shardkv.store.records import u64
@@ -80,20 +86,29 @@ class SnapshotReader:
         slot = read_slot(txn)
         self._view = SlotReadTxn(txn, {t: f"{t}@{slot}" for t in tables})
 
-    def chunk(self, after: bytes = b"") -> tuple[bytes, bool]:
-        """The chunk after the row `after`, and whether it is the last one. `after` is the `row_name` of the previous
-        chunk's last row; empty for the first chunk."""
+    def chunk(self, after: bytes = b"") -> tuple[bytes, bytes | None]:
+        """The chunk after the row `after`, and the `after` of the next chunk; None if this is the last one. `after` is the
+        `row_name` of the previous chunk's last row; empty for the first chunk."""
         table_at, start = (after[0], after[1:] + b"\0") if after else (0, b"")
-        rows: list[list[Any]] = []
-        size = 0
-        for table in self.tables[table_at:]:
+        rows: list[bytes] = []
+        size, end = 0, (b"", b"")
+        for number, table in enumerate(self.tables[table_at:], table_at):
+            name, row_head = bytes([number]), head(4, 3) + dumps(table)
             for key, payload in self._view.scan(table, start):
                 if size >= CHUNK_BYTES:
-                    return dumps([self.state_hash, self.time_ms, rows]), False
-                rows.append([table, key, payload])
+                    return self._packed(rows), b"".join(end)
+                # `dumps` would take three times as long.
+                rows.append(b"%b%b%b%b%b" % (row_head, _bytes_head(len(key)), key, _bytes_head(len(payload)), payload))
                 size += len(key) + len(payload)
+                end = name, key
             start = b""
-        return dumps([self.state_hash, self.time_ms, rows]), True
+        return self._packed(rows), None
+
+    def _packed(self, rows: list[bytes]) -> bytes:
+        return b"".join([head(4, 3), dumps(self.state_hash), dumps(self.time_ms), head(4, len(rows)), *rows])
+
+
+_bytes_head = lru_cache(maxsize=4096)(partial(head, 2))
 
 
 def row_name(tables: Sequence[str], table: str, key: bytes) -> bytes:
@@ -108,7 +123,7 @@ def unpack_chunk(data: bytes, tables: Sequence[str]) -> tuple[bytes, int, list[t
         raise CodecError(f"not the head of a chunk: {state_hash!r:.60}, {time_ms!r:.60}")
     found = []
     for row in array(rows):
-        table, key, payload = array(row, 3)
+        table, key, payload = row if type(row) is list and len(row) == 3 else array(row, 3)
         if table not in tables or type(key) is not bytes or type(payload) is not bytes:
             raise CodecError(f"not a row of a snapshot: {row!r:.80}")
         found.append((table, key, payload))
@@ -188,7 +203,7 @@ class SnapshotHost(Protocol):
 
 DROP = durable_step("snapshot.drop", "the state is deleted to make room for a snapshot")
 
-STAGE = durable_step("snapshot.stage", "a chunk of a snapshot is stored")
+STAGE = durable_step("snapshot.stage", "chunks of a snapshot are stored")
 
 INTENT = durable_step("snapshot.intent", "the installation of a snapshot begins")
 
@@ -198,6 +213,10 @@ RESET = durable_step("snapshot.reset", "the log begins after the snapshot")
 
 SPARE_BYTES = 4 << 20
 """At least this much space must stay free after a snapshot, unless `snapshot_reserve_bytes` is smaller."""
+STAGE_BYTES = 4 << 20
+"""One commit stores chunks of at most this size, and one more."""
+STAGE_S = 0.25
+"""A commit should not take longer. If it takes `snapshot_retry_s`, the sender repeats its chunk."""
 RETRY_S = 60.0
 """A peer whose disk became full during a snapshot tries again after this time. The space may be free again by then."""
 
@@ -216,9 +235,13 @@ class SnapshotReceiver:
         """The snapshot that is being received."""
         self.wanted = 0
         self.after = b""
-        """The last row that is stored."""
+        """The last row that has come."""
         self.busy = False
         """A write is under way. Chunks that come meanwhile are dropped; the sender repeats them."""
+        self._rows: list[tuple[str, bytes, bytes]] = []
+        """The rows that have come, and are not stored yet."""
+        self._rows_bytes = 0
+        self._commit = Window(STAGE_BYTES, least=0)
         self._reserve_bytes = reserve_bytes
         self._margin_bytes = 0
         """How much more space the last snapshot needed than it had said."""
@@ -262,8 +285,11 @@ class SnapshotReceiver:
 
     def _give_up(self) -> None:
         """Delete the snapshot that is being received."""
-        self.name = None
+        self._forget()
         self.clear_spare_slot()
+
+    def _forget(self) -> None:
+        self.name, self._rows, self._rows_bytes = None, [], 0
 
     def _slots(self) -> tuple[SlotEngine, SlotEngine]:
         """The live slot and the other one."""
@@ -337,7 +363,7 @@ class SnapshotReceiver:
 
     def _clear(self, sender: int, chunk: SnapshotChunk) -> None:
         self.busy = True
-        self.name = None
+        self._forget()
 
         def cleared() -> None:
             self.busy, self.name, self.wanted, self.after = False, chunk.snapshot, 0, b""
@@ -351,34 +377,49 @@ class SnapshotReceiver:
         except CodecError:
             self.host.reply(sender, chunk.snapshot, self.wanted, after=self.after)
             return
-        if self.state.engine.info().writable_bytes < self._spare_bytes(chunk.size_bytes) // 2 + len(chunk.data):
-            self._margin_bytes += chunk.size_bytes // 4 + 1
-            self._margin_until = trio.current_time() + RETRY_S
-            self._give_up()
-            return
-        self.busy = True
-        slot = self._slots()[1]
+        self._rows += rows
+        self._rows_bytes += len(chunk.data)
 
-        def job(txn: WriteTxn) -> None:
-            staged = slot.on(txn)
-            for table, key, payload in rows:
-                staged.put(table, key, payload, append=True)
-
-        def done(_: None) -> None:
-            self.busy = False
-            self.host.refresh_view()
+        def taken() -> None:
             self.wanted += 1
             if rows:
                 self.after = row_name(self.machine.tables, *rows[-1][:2])
             if chunk.last:
-                self._install(sender, chunk, slot, state_hash, time_ms)
+                self._install(sender, chunk, state_hash, time_ms)
             else:
                 self.host.reply(sender, chunk.snapshot, self.wanted, after=self.after)
 
+        # Rows take more space in LMDB than in a chunk, so a commit stays far below what is spare.
+        if chunk.last or self._rows_bytes >= min(self._commit.size_bytes, self._spare_bytes(chunk.size_bytes) // 8):
+            self._store(chunk.size_bytes, taken)
+        else:
+            taken()
+
+    def _store(self, state_bytes: int, on_done: Callable[[], Any]) -> None:
+        """Write the rows that have come. Without space for them, give the snapshot up."""
+        rows, size, began = self._rows, self._rows_bytes, trio.current_time()
+        if self.state.engine.info().writable_bytes < self._spare_bytes(state_bytes) // 2 + size:
+            self._margin_bytes += state_bytes // 4 + 1
+            self._margin_until = began + RETRY_S
+            self._give_up()
+            return
+        self.busy, self._rows, self._rows_bytes = True, [], 0
+        slot = self._slots()[1]
+
+        def job(txn: WriteTxn) -> None:
+            for table, its in groupby(rows, itemgetter(0)):
+                slot.on(txn).put_rows(table, [row[1:] for row in its], append=True)
+
+        def done(_: None) -> None:
+            self.busy = False
+            self._commit.took(size, (trio.current_time() - began) * QUEUE_S / STAGE_S)
+            self.host.refresh_view()
+            on_done()
+
         self.state.submit(job, done, STAGE)
 
-    def _install(self, sender: int, chunk: SnapshotChunk, slot: SlotEngine, state_hash: bytes, time_ms: int) -> None:
-        name, at, membership = chunk.snapshot, chunk.snapshot[1], chunk.membership
+    def _install(self, sender: int, chunk: SnapshotChunk, state_hash: bytes, time_ms: int) -> None:
+        name, at, membership, slot = chunk.snapshot, chunk.snapshot[1], chunk.membership, self._slots()[1]
         with slot.read() as txn:
             staged_hash = self.machine.state_hash(txn)
         if staged_hash != state_hash:
@@ -479,14 +520,17 @@ class SnapshotSender:
         begun = told = trio.current_time()
         used = node.rsm.writer.engine.info().used_bytes
         sent, may_drop, silent_s = 0, False, 0.0
+        read = lru_cache(maxsize=2)(reader.chunk)
         while isinstance(state.role, Leader):
             reply = self._reply
             number, after = (0, b"") if reply is None else (reply.wanted, reply.after)
-            data, last = reader.chunk(after)
-            crc = zlib.crc32(data)
+            data, end = read(after)
+            last, crc = end is None, zlib.crc32(data)
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
             SEND.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
+            if end is not None:
+                read(end)  # while the receiver works on this chunk
             if await self._wait_for_reply(peer):
                 sent, silent_s = sent + len(data), 0.0
             else:

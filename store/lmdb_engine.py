@@ -211,7 +211,7 @@ class _WriteTxn(_Txn):
                 self.put(table, key, payload, append=append)
             return
         with self._txn.cursor(db) as cursor:
-            _, added = cursor.putmulti([(key, seal(table, key, payload)) for key, payload in rows], append=append)
+            _, added = cursor.putmulti(((key, seal(table, key, payload)) for key, payload in rows), append=append)
         if added != len(rows):
             raise StoreError(f"append to {table!r}: a key is not above the last one")
 

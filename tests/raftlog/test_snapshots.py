@@ -14,6 +14,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import EMPTY_SUMMARY, Command, DeleteShard, Freeze, Install, Method, Put, encode_command
 from shardkv.raftlog import storage
+from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import NotLeader, Operation
@@ -330,6 +331,31 @@ def test_a_snapshot_arrives_however_long_it_takes() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.parametrize("crash_at", [None, 3, 9])
+def test_chunks_share_commits_and_those_that_a_crash_loses_come_again(crash_at: int | None) -> None:
+    async def body(world: SimWorld) -> None:
+        behind = Behind(world, STEADY)
+        await behind.fall(rows=120)
+        group, name = behind.group, server_name(0, behind.late)
+        stored: dict[int, int] = {}  # the rows on the disk when each chunk came first
+        watch_chunks(world, name, lambda chunk: stored.setdefault(chunk.number, spare_rows(world, name)))
+        group.start(behind.late)
+        with trio.fail_after(20):
+            if crash_at is not None:
+                while crash_at not in stored:
+                    await trio.sleep(0.0001)
+                group.crash(behind.late)
+                assert spare_rows(world, name) < 7 * crash_at, "an acknowledged chunk was only in memory"
+                group.start(behind.late)
+            while behind.behind():
+                await trio.sleep(0.05)
+        rows = [list(peer.node.view.scan("rows")) for peer in group.peers.values()]
+        assert len(rows[0]) == 120 and rows[0] == rows[1] == rows[2]
+        assert len(set(stored.values())) <= len(stored) // 2
+
+    simulate(body, seed=3)
+
+
 def test_a_chunk_is_read_without_those_before_it() -> None:
     """Otherwise the leader would stand still while a resumed transfer looks for its place."""
     tables = KvMachine().tables
@@ -357,9 +383,10 @@ def test_a_chunk_is_read_without_those_before_it() -> None:
 
     with engine.read() as snapshot:
         reader = SnapshotReader(Counting(snapshot), tables, 1)
-        data, last = reader.chunk(row_name(tables, "rows", b"089"))
+        data, end = reader.chunk(row_name(tables, "rows", b"089"))
         found = [key for _, key, _ in unpack_chunk(data, tables)[2]]
-        assert (found[0], last) == (b"090", False) and looked == len(found) + 1
+        assert (found[0], end) == (b"090", row_name(tables, "rows", found[-1])) and looked == len(found) + 1
+        assert data == dumps([reader.state_hash, reader.time_ms, [["rows", key, bytes(50_000)] for key in found]])
 
 
 @pytest.mark.slow
