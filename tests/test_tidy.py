@@ -30,6 +30,7 @@ from tests.tidy_rules import (
     no_sleep_in_tests,
     nothing_is_unpickled_or_evaluated,
     nothing_left_for_later,
+    nothing_new_is_raised_in_except_star,
     nothing_unpublished_is_cited,
     one_module_imports_lmdb,
     only_its_command_imports_the_migration,
@@ -245,6 +246,11 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         )
     ),
     (exceptions_are_named, {"tests/a.py": "with suppress(Exception):\n    pass\n"}, "a.py:1:"),
+    (
+        nothing_new_is_raised_in_except_star,
+        {"tests/a.py": "try:\n    pass\nexcept* KeyError:\n    raise ValueError\n"},
+        "tests/a.py:4:",
+    ),
     (no_sleep_in_tests, {"tests/a.py": "import time\ntime.sleep(1)\n"}, "tests/a.py:2:"),
     (no_sleep_in_tests, {"tests/a.py": "from time import sleep\n"}, "tests/a.py:1:"),
     (

@@ -80,12 +80,15 @@ class Installer:
             for shard, gid in waiting:
                 await self.install(shard, source, targets[gid])
 
+        error = None
         try:
             async with trio.open_nursery() as nursery:
                 for _ in range(AT_ONCE):
                     nursery.start_soon(work)
         except* (Refused, Unavailable) as errors:
-            raise leaves(errors)[0] from None
+            error = leaves(errors)[0]
+        if error is not None:
+            raise error
 
     def _note(self, step: MoveStep | None, shard: int) -> None:
         if step is None:

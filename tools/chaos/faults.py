@@ -297,6 +297,7 @@ async def _keys_expire_on_time(arena: Arena) -> AsyncIterator[None]:
     """The block takes all shard groups away for `AWAY_S`. One key must then have the right time left, and another one must
     be gone."""
     controllers, brief, long = client_of(arena), b"{time}brief", b"{time}long"
+    error = None
     try:
         async with shardkv.connect(list(own(arena).cluster.addresses(0).values()), deadline_s=CHANGED_S) as kv:
             before, began = await controllers.query(deadline_s=CHANGED_S), trio.current_time()
@@ -308,7 +309,9 @@ async def _keys_expire_on_time(arena: Arena) -> AsyncIterator[None]:
             passed_s = trio.current_time() - began
             after = await controllers.routing(deadline_s=CHANGED_S)
     except* KvError as group:
-        raise NotStruck(f"keys that expire were not checked: {leaves(group)[0]}") from group
+        error = leaves(group)[0]
+    if error is not None:
+        raise NotStruck(f"keys that expire were not checked: {error}") from error
     if not left_s or left_s < LONG_S - 1.1 * passed_s - 1:
         arena.findings.append(f"a key for {LONG_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
     # The time does not count for which the last step of a move waits in the socket of a paused peer.

@@ -117,6 +117,7 @@ class Nemesis:
     async def _step(self, faults: tuple[Fault, ...], rng: Random) -> None:
         band = Band(tuple(fault.name for fault in faults), "", self._now())
         self.arena._hit.clear()
+        error = None
         try:
             try:
                 await self._strike(band, faults, rng)
@@ -125,13 +126,15 @@ class Nemesis:
             band.ended = self._now()
             await self.arena.converge()
         except* NotConverged as group:
-            raise NotConverged(f"{' and '.join(band.faults)} ({band.text}): {leaves(group)[0]}") from group
+            error = leaves(group)[0]
         finally:
             band.back = self._now()
             band.ended = band.ended or band.back
             named = {*re.findall(r"[\w.-]*\w", band.text), *self.arena._hit}
             band._members = tuple(name for name in self.arena.names() if name in named)
             self._count(band, faults)
+        if error is not None:
+            raise NotConverged(f"{' and '.join(band.faults)} ({band.text}): {error}") from error
         await trio.sleep(rng.uniform(*self._pause_s))
 
     async def _strike(self, band: Band, faults: tuple[Fault, ...], rng: Random) -> None:

@@ -227,6 +227,7 @@ class Run:
         """Play the run. Raises an exception if something is wrong."""
         self.world._disk_conditions = self.shape.disk
         self.world._turns_at_once = self.shape.turns_at_once
+        missing = None
         try:
             with _at_most(CPU_MAX_S), trio.fail_after(VIRTUAL_MAX_S) as self._whole_limit:
                 await self._begin()
@@ -237,9 +238,11 @@ class Run:
                 self._whole_limit.deadline += VIRTUAL_MAX_S
                 await self._last_phases(AFTERWARDS)
         except* trio.TooSlowError:  # also from a wait for a leader, which has a limit of its own
-            raise self._missing(f"at {self.world.now():.0f} virtual s") from None
+            missing = self._missing(f"at {self.world.now():.0f} virtual s")
         finally:
             self._account()
+        if missing is not None:
+            raise missing
 
     async def _begin(self) -> None:
         cluster = self.cluster
