@@ -58,7 +58,7 @@ STATE = "state"
 STAMP = Stamp("state", cluster=bytes(16), gid=0, peer=0, incarnation=0)
 """The stamp of every such folder. It belongs to no cluster."""
 _LEVEL = 2
-"""The level of a folder. Level 3 changes only the log, and a folder has none. So version 0.2.0 can still open it."""
+"""The level of a folder. Level 3 changes only the log, and a folder has none. So older builds can still open it."""
 
 
 def is_store(folder: Path) -> bool:
@@ -143,7 +143,7 @@ class _Machine(KvMachine):
 
 
 class _Closed(Refused, RuntimeError):
-    """For a get outside Trio. The manual says `RuntimeError`, but programs of version 0.4.0 get `Refused`."""
+    """For a get outside Trio. The manual says `RuntimeError`, but older programs may catch `Refused`."""
 
 
 class _Call:

@@ -116,8 +116,8 @@ def has_owner(path: Path, *, strict: bool = False) -> bool:
     """A process has the database open for writing. False if this user may not look: then compare `mark`. With `strict`,
     that raises `PermissionError`.
 
-    Asking changes nothing, but takes the lock for a moment. A peer of 0.2.0 that starts in that moment gives up, so ask
-    seldom."""
+    Asking changes nothing, but takes the lock for a moment. A peer from before 0.5.0 that starts in that moment may
+    give up, so ask seldom."""
     try:
         owner = os.open(path / OWNER_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):

@@ -282,7 +282,7 @@ class RaftReplica(Replica):
         try:
             at = self.address_of(state.leader or 0) or ""
             reply = reply_array(await self.rpc.call(at, Method.PEER_MEMBERS, [], gid=gid, timeout_s=ANSWER_S))
-            if code_in(reply) is Code.BAD_REQUEST:  # before version 0.4.0
+            if code_in(reply) is Code.BAD_REQUEST:  # a peer of 0.1.0 does not know the method
                 return ""
             goal = decode_members(reply[1:]).commit
         except (CallFailed, CodecError):

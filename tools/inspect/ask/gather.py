@@ -67,7 +67,7 @@ def examine(places: Sequence[Path], spool: IO[bytes], progress: Progress) -> lis
 def _reports(
     answers: Iterable[Row], spool: IO[bytes], told: Callable[[int], None]
 ) -> Iterator[tuple[Row, Digests | None]]:
-    """The last object about each place, with its digests. A peer of version 0.2.0 sends them in that object."""
+    """The last object about each place, with its digests. A peer from before 0.5.0 may send them in that object."""
     digests = None
     for answer in answers:
         if "total" in answer:

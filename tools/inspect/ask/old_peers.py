@@ -16,7 +16,7 @@ def question(verb: str, options: Row) -> Row:
 def answer(verb: str, row: Row) -> Row:
     """One object of an answer."""
     if verb == "history" and "present" in row:
-        return {"limits": ["a peer of version 0.2.0 does not say what it lacks"], "damaged": False, **row}
+        return {"limits": ["a peer from before version 0.5.0 does not say what it lacks"], "damaged": False, **row}
     for operation in row.get("operations", [row]):
         if "command" in operation and "text" not in operation:
             fields = (f"{name}={operation[name]}" for name in ("key", "value", "version", "num") if operation.get(name))

@@ -455,7 +455,7 @@ def _different_entries(group: Group) -> Iterator[Finding]:
 
 
 def _commit(disk: Disk) -> int:
-    """A peer of version 0.2.0 has no facts, and tells only the digests of committed entries."""
+    """A peer from before 0.5.0 may have no facts, and tell only the digests of committed entries."""
     if disk.facts and disk.facts.shape:
         return disk.facts.shape.commit
     return disk.digests.last if disk.digests and not disk.problems else 0

@@ -92,7 +92,7 @@ class VerifyReport:
 
 Compared = bool | Literal["all", "alone"]
 """What is wanted besides the findings. "alone": the facts. "all": also the digests of all entries, in parts. True is what
-version 0.2.0 asks for: the digests of the committed entries, at the end."""
+a command from before 0.5.0 may ask for: the digests of the committed entries, at the end."""
 
 
 class _Progress:
