@@ -1,6 +1,6 @@
 """One turn of `tests.measure.compare`, in a process of its own: `python compare_turns.py KIND WHERE CALLERS SECONDS`.
 
-Prints the puts and the gets per second as JSON. It uses only what a program would, so an earlier release can run it too.
+Prints the puts and the gets per second as JSON. It uses only what a program would.
 """
 
 import asyncio
@@ -102,18 +102,11 @@ def in_thread(where: str, callers: int, seconds: float) -> list[float]:
         return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds)
 
 
-def many(where: str, callers: int, seconds: float) -> list[float]:
-    """Keys per second. The first put stores all keys, and is not counted."""
-
-    def put(_: object) -> None:
-        assert all(type(version) is int for version in kv.put_many(dict.fromkeys(KEYS, VALUE)).values())
-
-    def get(_: object) -> None:
-        assert all(isinstance(found, shardkv.Versioned) for found in kv.get_many(KEYS).values())
-
+def fill(where: str, callers: int, seconds: float) -> list[float]:
+    """It only stores all keys."""
     with shardkv.connect_sync(where) as kv:
-        put(None)
-        return [len(KEYS) * rate(call, seconds) for call in (put, get)]
+        kv.put_many(dict.fromkeys(KEYS, VALUE), check=True)
+    return []
 
 
 def folder(where: str, callers: int, seconds: float) -> list[float]:
@@ -150,7 +143,7 @@ def bare_lmdb(where: str, callers: int, seconds: float) -> list[float]:
         return one_by_one(put, get, seconds)
 
 
-KINDS = {turn.__name__: turn for turn in (on_asyncio, on_trio, in_thread, etcd, many, folder, sqlite, bare_lmdb)}
+KINDS = {turn.__name__: turn for turn in (on_asyncio, on_trio, in_thread, etcd, fill, folder, sqlite, bare_lmdb)}
 
 if __name__ == "__main__":
     print(json.dumps(KINDS[sys.argv[1]](sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))))

@@ -18,7 +18,7 @@ import shutil
 import signal
 import subprocess
 from base64 import b64encode
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
@@ -252,7 +252,7 @@ class EtcdSystem:
 
     def __init__(self, folder: Path, members: list[Member], load: Path | None) -> None:
         self._folder = folder
-        self._members = members
+        self.members = members
         self._load = load
         """The load generator on its own client; None for wrk."""
 
@@ -276,7 +276,7 @@ class EtcdSystem:
         raise BenchError(f"etcd has no leader after {READY_S:.0f} s: {last_words(self._folder)}")
 
     def _find_leader(self) -> Member:
-        for member in self._members:
+        for member in self.members:
             status = member.post("/v3/maintenance/status", "{}")
             if status["header"]["member_id"] == status.get("leader"):
                 member.post("/v3/kv/put", json.dumps({"key": "YQ==", "value": "YQ=="}))
@@ -301,7 +301,7 @@ class EtcdSystem:
         before, syncs = self._used(), await trio.to_thread.run_sync(self._syncs)
         result, load_cpu_s = await self._play(leader, file, workload.clients, measure_s)
         cpu_s = cpu_between(before, self._used())
-        roles = {m.name: "leader" if m is leader else "follower" for m in self._members}
+        roles = {m.name: "leader" if m is leader else "follower" for m in self.members}
         return Sample(
             result.latencies,
             Histogram(),
@@ -313,10 +313,10 @@ class EtcdSystem:
         )
 
     def _syncs(self) -> int:
-        return sum(member.syncs() for member in self._members)
+        return sum(member.syncs() for member in self.members)
 
     def _used(self) -> dict[str, Usage]:
-        return usages({member.name: member.process.pid for member in self._members})
+        return usages({member.name: member.process.pid for member in self.members})
 
     async def _play(self, leader: Member, file: Path, clients: int, seconds: float) -> tuple[LoadResult, float]:
         """Run the load generator for so long; what it measured, and its CPU seconds."""
@@ -348,12 +348,12 @@ class EtcdSystem:
 
     def pause(self) -> None:
         """See `System.pause`."""
-        for member in self._members:
+        for member in self.members:
             member.process.send_signal(signal.SIGSTOP)
 
     async def resume(self) -> None:
         """See `System.resume`."""
-        for member in self._members:
+        for member in self.members:
             member.process.send_signal(signal.SIGCONT)
         await self.leader()
 
@@ -387,16 +387,22 @@ async def etcd_system(folder: Path) -> AsyncIterator[EtcdSystem]:
 
 
 @contextmanager
-def etcd_members(folder: Path, load: Path | None = None) -> Iterator[EtcdSystem]:
-    """Three fresh members; ended, whatever happens. Raises `BenchError` if etcd is not there."""
+def etcd_members(
+    folder: Path, load: Path | None = None, prepare: Callable[[dict[str, str]], None] | None = None
+) -> Iterator[EtcdSystem]:
+    """Three members; ended, whatever happens. Raises `BenchError` if etcd is not there.
+
+    They are fresh, unless `prepare` fills their directories. It gets their names, each with its address for peers."""
     _need_etcd()
     folder.mkdir(exist_ok=True)
     ports = free_ports(2 * MEMBERS)
     peers = {f"etcd-{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports[MEMBERS:])}
+    if prepare is not None:
+        prepare(peers)
     members: list[Member] = []
     try:
         for (name, peer), port in zip(peers.items(), ports[:MEMBERS], strict=True):
-            process = _start(folder, name, peer, port, ",".join(f"{n}={url}" for n, url in peers.items()))
+            process = start_member(folder, name, peer, port, ",".join(f"{n}={url}" for n, url in peers.items()))
             members.append(Member(name, port, process))
         yield EtcdSystem(folder, members, load)
     finally:
@@ -406,7 +412,10 @@ def etcd_members(folder: Path, load: Path | None = None) -> Iterator[EtcdSystem]
             member.process.wait(timeout=10)
 
 
-def _start(folder: Path, name: str, peer: str, port: int, everybody: str) -> subprocess.Popen[bytes]:
+def start_member(
+    folder: Path, name: str, peer: str, port: int, everybody: str, state: str = "new"
+) -> subprocess.Popen[bytes]:
+    """Start one member, with its data in `folder / name`. With the state "existing" it joins members that run."""
     client = f"http://127.0.0.1:{port}"
     options = {
         "name": name,
@@ -416,7 +425,7 @@ def _start(folder: Path, name: str, peer: str, port: int, everybody: str) -> sub
         "listen-client-urls": client,
         "advertise-client-urls": client,
         "initial-cluster": everybody,
-        "initial-cluster-state": "new",
+        "initial-cluster-state": state,
         "quota-backend-bytes": str(QUOTA_BYTES),
         "log-level": "error",
     }
