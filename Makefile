@@ -5,8 +5,8 @@ PY := .venv/bin/python
 SHARDKV := .venv/bin/shardkv
 
 # Debian packages that only the tests marked `system` use.
-SYSTEM_PACKAGES := chromium etcd-server fuse3 gcc golang-etcd-server-dev golang-go iproute2 mount openssl \
-	prometheus python3-dev python3-venv redis-server redis-tools strace systemd wrk
+SYSTEM_PACKAGES := chromium etcd-client etcd-server fuse3 gcc golang-etcd-server-dev golang-go iproute2 mount \
+	openssl prometheus python3-dev python3-venv redis-server redis-tools strace systemd wrk
 
 # `$(call want,NAME,VERSION)` puts a package into .venv, unless it can be imported there.
 want = $(PY) -c "import $(1)" 2>/dev/null || \
@@ -22,7 +22,7 @@ export PYTHONDONTWRITEBYTECODE :=
 # How many tests at a time. Those with real processes keep to one of the workers, and mostly wait.
 WORKERS ?= 3
 
-# More options for pytest, or for `make compare`: make test ARGS="-k leader -x"
+# More options for pytest, or for `make compare` and `make figures`: make test ARGS="-k leader -x"
 ARGS ?=
 
 # Which tests `make test` runs. `make test-processes`, `test-virtual` and `test-rest` share all others that are not `long`.
@@ -48,7 +48,7 @@ COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-processes test-virtual test-rest test-slow test-tools test-system \
-	test-release api docs check lint types smoke simulate scenarios mutants chaos compare format clean
+	test-release api docs check lint types smoke simulate scenarios mutants chaos compare figures format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -148,9 +148,13 @@ mutants: setup ## Plant every known bug in turn, and renew the table of which se
 chaos: setup ## Inject faults into a real cluster for five minutes, then check its answers
 	$(SHARDKV) chaos --minutes 5 --report chaos-report-$$(date +%Y%m%d-%H%M%S)
 
-compare: setup ## Measure the Python clients beside etcd, SQLite and LMDB (three minutes); needs etcd
+compare: setup ## Measure the Python clients and much data, beside etcd, SQLite and LMDB; needs etcd and etcdctl
 	@$(call want,aetcd,1.0)
 	$(PY) -m tests.measure.compare $(ARGS)
+
+figures: setup ## Measure all figures of the pages again, and write them there; ARGS="bulk size" chooses tables
+	@$(call want,aetcd,1.0)
+	$(PY) -m tests.measure.figures $(ARGS)
 
 format: setup ## Rewrite the code in the house format, and docs/commands.md from the commands' help
 	$(PY) -m ruff format .

@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -36,6 +37,7 @@ from shardkv.tools.proxy import PERFECT, Conditions, Proxy, behind_proxy
 SLOW = Conditions(bytes_per_s=250_000)
 DATA_BYTES = 5_000_000
 VALUE_BYTES = {"large": 1_000_000, "small": 1000}
+TITLES = {"large": "five of 1 MB, one put after another", "small": "5,000 of 1 kB, by `put_many`"}
 MOST_TIMES = 1.3
 STEP_S = 300.0
 LAYOUT = Layout(groups=2, join=False)
@@ -129,23 +131,40 @@ async def costs(folder: Path, values: str, conditions: Conditions) -> dict[str, 
                 await cluster.kill_all()
 
 
-def main(kinds: list[str]) -> int:
+def both_costs(values: str) -> tuple[dict[str, Cost], dict[str, Cost]]:
+    """Without a limit, and on slow links."""
     share_token()
+    with tempfile.TemporaryDirectory() as folder:
+        return trio.run(costs, Path(folder, "free"), values, PERFECT), trio.run(
+            costs, Path(folder, "limited"), values, SLOW
+        )
+
+
+def main(kinds: list[str]) -> int:
+    """Print a table, and each step's details to the standard error. The kinds run at the same time: they mostly wait."""
+    with ProcessPoolExecutor(len(kinds)) as pool:
+        found = list(pool.map(both_costs, kinds))
     failed = False
-    for values in kinds:
-        with tempfile.TemporaryDirectory() as folder:
-            free = trio.run(costs, Path(folder, "free"), values, PERFECT)
-            limited = trio.run(costs, Path(folder, "limited"), values, SLOW)
+    print(
+        "| values | writes | a scan | a backup | a new peer | a move of all shards | elections | most bytes on a link |"
+    )
+    print("|---|" + "--:|" * 7)
+    for values, (free, limited) in zip(kinds, found, strict=True):
+        most = 0.0
         for step, slow in limited.items():
             pairs = [pair for pair in zip(slow.links, free[step].links, strict=False) if pair[0] > DATA_BYTES // 10]
             times = max(ours / theirs for ours, theirs in pairs)
-            failed |= times > MOST_TIMES or slow.elections > 0
+            most = max(most, times)
             print(
                 f"{values} {step:8} {slow.seconds:5.1f} s, {slow.elections} elections ({free[step].elections} without a "
                 f"limit), stall {slow.stall_s:.2f} s, {times:.2f} times the bytes; MB: "
                 + " ".join(f"{ours / 1e6:.1f}/{theirs / 1e6:.1f}" for ours, theirs in pairs),
-                flush=True,
+                file=sys.stderr,
             )
+        elections = sum(slow.elections for slow in limited.values())
+        failed |= most > MOST_TIMES or elections > 0
+        seconds = " | ".join(f"{slow.seconds:.0f} s" for slow in limited.values())
+        print(f"| {TITLES[values]} | {seconds} | {elections} | {most:.2f} times |")
     return int(failed)
 
 

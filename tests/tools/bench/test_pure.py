@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from collections import Counter
 from pathlib import Path
 from random import Random
@@ -23,6 +24,7 @@ from shardkv.tools.bench.report import (
     quantile,
     spread,
     tidy,
+    usage,
     warnings,
 )
 from shardkv.tools.bench.system import LOAD, Sample
@@ -241,3 +243,8 @@ def test_what_redis_benchmark_prints_is_read() -> None:
     assert latencies.quantile(0.5) == pytest.approx(0.002, rel=0.1)
     with pytest.raises(BadOutput, match="no results"):
         redis.read_output("Could not connect to Redis at 127.0.0.1:1")
+
+
+def test_the_time_of_a_process_is_what_it_used() -> None:
+    used, found = sum(os.times()[:2]), usage(os.getpid())
+    assert found is not None and abs(found.cpu_s - used) < 1.0

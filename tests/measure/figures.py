@@ -1,0 +1,255 @@
+"""Measure the figures of the pages again, and write them there: `make figures`, or `make figures ARGS="bulk size"`.
+
+On its page, a table stands between `<!-- figures: NAME -->` and `<!-- end -->`. It is written as soon as it is measured, with
+its command and the version. So are the line about the machine, and the figures that the README takes from the tables.
+If a command fails, its table stays as it is, the others go on, and the exit code is 1.
+"""
+
+import argparse
+import json
+import os
+import re
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+
+from shardkv.compiled import version_text
+from shardkv.tools.bench import report
+from shardkv.tools.bench.generator import BenchError
+from shardkv.tools.bench.report import figure
+
+ROOT = Path(__file__).resolve().parents[2]
+PERFORMANCE = "docs/performance.md"
+README = "README.md"
+PROGRAMS = {"python": (), "shardkv": ("-m", "shardkv")}
+"""What this Python needs to be the first word of a command."""
+
+
+def markdown(heads: Sequence[str], rows: Iterable[Sequence[object]], words: int = 1) -> str:
+    """The first columns have words, the others figures."""
+    rule = ["---" if column < words else "--:" for column in range(len(heads))]
+    return "\n".join(f"| {' | '.join(map(str, cells))} |" for cells in (heads, rule, *rows))
+
+
+def as_printed(printed: str) -> str:
+    """The table of a program that prints Markdown."""
+    lines = [line for line in printed.splitlines() if line.startswith("|")]
+    if len(lines) < 3:
+        raise BenchError("it has printed no table")
+    return "\n".join(lines)
+
+
+def results(printed: str) -> list[dict[str, Any]]:
+    """Of a benchmark with `--json`."""
+    return list(json.loads(printed)["results"])
+
+
+def servers(printed: str) -> str:
+    found = {(one["workload"]["operation"], one["workload"]["clients"], one["system"]): one for one in results(printed)}
+    if any("wrk" in one["interface"] for one in found.values()):
+        raise BenchError("etcd was not measured with its Go client: `make test-tools` installs it")
+    forms = (("ops_per_s", ",.0f"), ("p50_ms", ".2f"), ("p99_ms", ".2f"))
+    rows = []
+    for (operation, clients, system), ours in found.items():
+        if system == "shardkv":
+            cells = (
+                figure(one["figures"], *form) for one in (ours, found[operation, clients, "etcd"]) for form in forms
+            )
+            rows.append((operation, clients, *cells, f"{ours['ratio']:.2f}"))
+    times = ("p50 ms", "p99 ms")
+    return markdown(
+        ("operation", "clients", "shardkv, ops/s", *times, "etcd, ops/s", *times, "ops/s, times etcd"), rows
+    )
+
+
+def recovery(printed: str) -> str:
+    ways = {"kill": "is killed", "stop": "is stopped, and hands over"}
+    rows = []
+    for one in results(printed):
+        usual, most = (figure(one["figures"], name, ".0f") for name in ("p50_ms", "max_ms"))
+        rows.append((ways[one["way"]], f"median {usual} ms, at most {most} ms"))
+    return markdown(("the leader", "the longest pause of a client that puts all the time"), rows, words=2)
+
+
+def controllers(printed: str) -> str:
+    rows: dict[str, dict[str, str]] = {}
+    for one in results(printed):
+        store = "one `kvsrv`" if one["store"] == "kvsrv" else f"a `kvraft` of {one['peers']}"
+        seconds = one["figures"]["seconds"]["rounds"] if one["case"] else None
+        rows.setdefault(store, {})[one["down"]] = f"{min(seconds):.2f} to {max(seconds):.2f}" if seconds else ""
+    heads = ("the configuration is on", "nobody is killed", "a follower is killed")
+    return markdown(heads, ((store, found["nobody"], found["follower"]) for store, found in rows.items()))
+
+
+def size(printed: str) -> str:
+    names = ("memory_mb", "files_mb", "put_cpu_us", "get_cpu_us")
+    grown = (one for one in results(printed) if one["by"] == "keys")
+    rows = ((f"{one['count']:,}", *(figure(one["figures"], name, ".0f") for name in names)) for one in grown)
+    heads = (
+        "keys",
+        "memory of a peer, MB",
+        "its files, MB",
+        "processor time of all peers for a put, us",
+        "for a get, us",
+    )
+    return markdown(heads, rows, words=0)
+
+
+class Table(NamedTuple):
+    command: str
+    text: Callable[[str], str] = as_printed
+    """From what the command has printed."""
+    page: str | None = PERFORMANCE
+    """None if the command itself writes all that there is to write."""
+
+
+MEASURE = "python -m tests.measure."
+TABLES = {
+    "python": Table(f"{MEASURE}compare --only cluster --only folder --rounds 3 --seconds 1"),
+    "bulk": Table(f"{MEASURE}compare --only bulk --clients --rounds 2 --seconds 1"),
+    "servers": Table(
+        "shardkv bench kv --against etcd --operations put,get --clients 1,64,512 --rounds 3 --seconds 1 --json", servers
+    ),
+    "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
+    "pause": Table(f"{MEASURE}pause"),
+    "slow-links": Table(f"{MEASURE}slow_links"),
+    "controllers": Table(
+        "shardkv bench controllers --networks reliable --down nobody,follower --rounds 2 --json", controllers
+    ),
+    "size": Table("shardkv bench scale --quick --parts growth --keys 10000,100000,400000 --json", size),
+    "groups": Table(f"{MEASURE}many_groups"),
+    "demo": Table(
+        f"{MEASURE}demo_picture", lambda _: "![The output of shardkv demo --peers 3](demo.svg)", "docs/5d.md"
+    ),
+    "inspect": Table(f"{MEASURE}inspect_picture", page=None),
+}
+
+
+def place_of(name: str, page: str) -> slice:
+    """Where the text of a block is."""
+    found = re.search(rf"^<!-- figures: {name} -->\n\n(.*?)\n\n<!-- end -->$", page, re.DOTALL | re.MULTILINE)
+    if found is None:
+        raise BenchError(f"the page has no place for the figures {name!r}")
+    return slice(*found.span(1))
+
+
+def block(name: str, page: str) -> str:
+    return page[place_of(name, page)]
+
+
+def write_block(name: str, file: Path, text: str) -> None:
+    page = file.read_text(encoding="utf-8")
+    place = place_of(name, page)
+    file.write_text(page[: place.start] + text + page[place.stop :], encoding="utf-8")
+
+
+def headlines(page: str) -> str:
+    """The README's figures, from the tables of this page."""
+    python, pauses = block("python", page), block("recovery", page)
+    rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
+    found = {(source, call, beside): (rate, ratio) for source, call, rate, beside, _, ratio, _ in rows}
+
+    def claim(source: str, beside: str) -> str:
+        (puts, put_ratio), (gets, get_ratio) = found[source, "put", beside], found[source, "get", beside]
+        link = f"[{puts} puts or {gets} gets a second]({PERFORMANCE}#from-a-python-program)"
+        return f"{link}: {put_ratio} and {get_ratio} times {beside}"
+
+    versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
+    (cores,) = re.findall(r"(\d+) cores", block("machine", page))
+    (pause,) = re.findall(r"\| is killed \| median (\d+ ms)", pauses)
+    return (
+        f"Measured on {cores} cores with version {versions}, three peers in a group, and every write synced:\n\n"
+        f"* From asyncio, 64 tasks do {claim('asyncio, 64 tasks', 'etcd')} through aetcd.\n"
+        f"* One task does {claim('asyncio, one task', 'etcd')}.\n"
+        f"* Embedded in your process, it does {claim('a folder', 'SQLite')}.\n"
+        f"* When a leader is killed, [writes pause]({PERFORMANCE}#recovery) for {pause} (the median)."
+    )
+
+
+def machine(facts: Mapping[str, Any]) -> str:
+    python = facts["python"].rpartition(".")[0]
+    return (
+        f"The machine: {facts['processor']}, {facts['cores']} cores, {facts['memory_gb']:.0f} GB, "
+        f"{facts['file_system']}, Python {python}."
+    )
+
+
+def output_of(command: str, place: Path) -> str:
+    """Run it, with its temporary files in `place`."""
+    program, *words = shlex.split(command)
+    line, environment = [sys.executable, *PROGRAMS[program], *words], {**os.environ, "TMPDIR": str(place)}
+    with subprocess.Popen(line, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            printed, _ = process.communicate()
+        except KeyboardInterrupt:  # it has got the Ctrl-C too, and must end its servers
+            process.communicate()
+            raise
+    if process.returncode:
+        raise BenchError(f"`{command}` has ended with code {process.returncode}\n{printed}".rstrip())
+    return printed
+
+
+def version() -> str:
+    """With the commit, if this is a clone."""
+    commit = subprocess.run(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, capture_output=True, text=True).stdout
+    return version_text() + (f", commit `{commit.strip()}`" if commit else "")
+
+
+def renew(name: str, table: Table, root: Path, place: Path) -> None:
+    """Measure one table, and write it with all that follows from it."""
+    os.sync()
+    commit_ms = report.probe_disk(place).commit_p50_ms
+    printed = output_of(table.command, place)
+    if table.page is None:
+        return
+    text = (
+        f"`{table.command}`\n\nVersion {version()}. A synced commit took {commit_ms:.2f} ms.\n\n{table.text(printed)}"
+    )
+    print(text, flush=True)
+    write_block(name, root / table.page, text)
+    if table.page == PERFORMANCE:
+        write_block("machine", root / PERFORMANCE, machine(report.facts(place)))
+        write_block("headlines", root / README, headlines((root / PERFORMANCE).read_text(encoding="utf-8")))
+
+
+def renew_all(tables: Mapping[str, Table], root: Path) -> list[str]:
+    """Returns the names of those that have failed."""
+    failed = []
+    (root / "build").mkdir(exist_ok=True)
+    with TemporaryDirectory(dir=root / "build") as folder:
+        facts = report.facts(Path(folder))
+        warnings = report.warnings(facts)
+        before = block("machine", (root / PERFORMANCE).read_text(encoding="utf-8"))
+        if before != machine(facts) and (others := [name for name in TABLES if name not in tables]):
+            warnings.append(f"the page names another machine, so measure these too: {' '.join(others)}")
+        for warning in warnings:
+            print(f"warning: {warning}", file=sys.stderr)
+        for name, table in tables.items():
+            print(f"\n--- {name}", flush=True)
+            began = time.monotonic()
+            try:
+                renew(name, table, root, Path(folder))
+            except BenchError as error:
+                failed.append(name)
+                print(f"figures: {error}", file=sys.stderr)
+            print(f"--- {name} took {time.monotonic() - began:.0f} s", flush=True)
+    return failed
+
+
+def main(words: list[str] | None = None) -> None:
+    parser = argparse.ArgumentParser("python -m tests.measure.figures", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"only these, of: {' '.join(TABLES)}")
+    names = parser.parse_args(words).names or list(TABLES)
+    if unknown := [name for name in names if name not in TABLES]:
+        parser.error(f"there is no table {unknown[0]!r}; choose from: {' '.join(TABLES)}")
+    if failed := renew_all({name: TABLES[name] for name in names}, ROOT):
+        sys.exit(f'figures: not all were measured. To try again: make figures ARGS="{" ".join(failed)}"')
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,99 @@
+"""`make figures` writes what was measured into its place, and nothing else."""
+
+import json
+import shlex
+import shutil
+
+import pytest
+
+from tests.measure import figures
+from tests.measure.figures import PERFORMANCE, README, ROOT, TABLES, Table, block, headlines, renew_all
+from tests.test_pages import parse
+
+
+@pytest.fixture
+def pages(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.sync", lambda: None)  # it would wait for the files of all other tests
+    (tmp_path / "docs").mkdir()
+    for page in (PERFORMANCE, README):
+        shutil.copy(ROOT / page, tmp_path / page)
+    return tmp_path
+
+
+def printing(text, code=0):
+    return shlex.join(["python", "-c", f"print({text!r}); exit({code})"])
+
+
+def medians(**values):
+    return {name: {"median": value, "rounds": [value, 2 * value]} for name, value in values.items()}
+
+
+def report(*results):
+    return json.dumps({"results": results})
+
+
+@pytest.mark.parametrize("name", TABLES)
+def test_each_table_has_its_place_and_a_command_that_exists(name):
+    table = TABLES[name]
+    assert table.page is None or block(name, (ROOT / table.page).read_text())
+    program, *words = shlex.split(table.command)
+    if program == "shardkv":
+        parse(words)
+    else:
+        assert (ROOT / f"{words[1].replace('.', '/')}.py").exists()
+
+
+def test_the_readme_has_the_figures_of_the_tables():
+    assert block("headlines", (ROOT / README).read_text()) == headlines((ROOT / PERFORMANCE).read_text())
+
+
+def test_a_table_is_written_with_its_headline_and_one_that_fails_stays(pages):
+    before = (pages / PERFORMANCE).read_text()
+    killed = report({"way": "kill", "figures": medians(p50_ms=777, max_ms=888)})
+    tables = {
+        "size": Table(printing("| a |\n|---|\n| 1 |", code=1)),
+        "bulk": Table(printing("no table")),
+        "recovery": Table(printing(killed), figures.recovery),
+    }
+    assert renew_all(tables, pages) == ["size", "bulk"]
+    after = (pages / PERFORMANCE).read_text()
+    written = block("recovery", after)
+    assert tables["recovery"].command in written and figures.version() in written
+    assert written.endswith("| is killed | median 777 ms, at most 888 ms |")
+    for name in ("recovery", "machine"):
+        after = after.replace(block(name, after), block(name, before))
+    assert after == before
+    assert "for 777 ms (the median)" in (pages / README).read_text()
+    assert not list((pages / "build").iterdir())
+
+
+def test_each_load_of_the_servers_stands_beside_the_same_of_etcd():
+    def result(system, clients, rate, interface="gRPC"):
+        load, found = {"operation": "put", "clients": clients}, medians(ops_per_s=rate, p50_ms=1, p99_ms=2)
+        return {"workload": load, "system": system, "interface": interface, "figures": found, "ratio": 0.5}
+
+    found = [result("shardkv", 1, 100), result("shardkv", 64, 1000), result("etcd", 64, 2000), result("etcd", 1, 200)]
+    assert figures.servers(report(*found)).splitlines()[2:] == [
+        "| put | 1 | 100 | 1.00 | 2.00 | 200 | 1.00 | 2.00 | 0.50 |",
+        "| put | 64 | 1,000 | 1.00 | 2.00 | 2,000 | 1.00 | 2.00 | 0.50 |",
+    ]
+    with pytest.raises(figures.BenchError, match="its Go client"):
+        figures.servers(report(found[0], result("etcd", 1, 200, "JSON gateway, wrk")))
+
+
+def test_a_single_controller_has_no_follower_to_kill():
+    one = {"store": "kvsrv", "peers": 1}
+    nobody = {**one, "down": "nobody", "case": True, "figures": medians(seconds=0.3)}
+    printed = report(nobody, {**one, "down": "follower", "case": False, "figures": {}})
+    assert figures.controllers(printed).splitlines()[2:] == ["| one `kvsrv` | 0.30 to 0.60 |  |"]
+
+
+def test_the_sizes_are_those_after_new_keys():
+    grown = [{"by": by, "count": 1000, "figures": medians(memory_mb=22, files_mb=17)} for by in ("keys", "overwrites")]
+    assert figures.size(report(*grown)).splitlines()[2:] == ["| 1,000 | 22 | 17 | - | - |"]
+
+
+def test_an_unknown_table_is_refused_before_anything_is_measured(capsys):
+    with pytest.raises(SystemExit):
+        figures.main(["bulk", "nonsense"])
+    assert "there is no table 'nonsense'" in capsys.readouterr().err
