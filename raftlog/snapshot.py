@@ -290,6 +290,8 @@ class SnapshotReceiver:
 
     def _forget(self) -> None:
         self.name, self._rows, self._rows_bytes = None, [], 0
+        # The first commit is small: the pages of a state that was dropped count as free, but can be used only after it.
+        self._commit = Window(STAGE_BYTES, least=0)
 
     def _slots(self) -> tuple[SlotEngine, SlotEngine]:
         """The live slot and the other one."""

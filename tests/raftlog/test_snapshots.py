@@ -356,6 +356,30 @@ def test_chunks_share_commits_and_those_that_a_crash_loses_come_again(crash_at: 
     simulate(body, seed=3)
 
 
+def test_the_first_commit_of_each_snapshot_has_one_chunk() -> None:
+    """Until then LMDB cannot use the pages of a state that was dropped to make room."""
+
+    async def body(world: SimWorld) -> None:
+        behind = Behind(world, STEADY)
+        await behind.fall()
+        group, name, client = behind.group, server_name(0, behind.late), behind.client("writer")
+        stored: list[int] = []
+        watch_chunks(world, name, lambda chunk: stored.extend([spare_rows(world, name)] * (chunk.number == 1)))
+        group.start(behind.late)
+        await behind.caught_up(5.0)
+        world.net.isolate(name, list(group.names.values()))
+        await trio.sleep(1.0)
+        for number in range(10):
+            await do(client, Put(b"%d" % number, bytes(40_000)))
+        await trio.sleep(1.0)
+        stored.clear()
+        world.net.rejoin(name)
+        await trio.sleep(3.0)
+        assert behind.behind() == 0 and stored and stored[0] > 0
+
+    simulate(body, seed=3)
+
+
 def test_a_chunk_is_read_without_those_before_it() -> None:
     """Otherwise the leader would stand still while a resumed transfer looks for its place."""
     tables = KvMachine().tables
