@@ -75,7 +75,7 @@ test-processes: setup ## Of the tests that `make test` leaves out, run those wit
 	$(PY) -m pytest -m "process and $(OTHER_TESTS)" -n 2 --dist loadfile $(ARGS)
 
 test-virtual: setup ## Of the same tests, run those that wait only in virtual time
-	$(PY) -m pytest -m "virtual and not process and $(OTHER_TESTS)" -n 2 --dist load $(ARGS)
+	$(PY) -m pytest -m "virtual and not process and $(OTHER_TESTS)" -n 2 --dist worksteal $(ARGS)
 
 test-rest: setup ## Run all tests that those three leave out, except the `long` ones
 	$(PY) -m pytest -m "not virtual and not process and $(OTHER_TESTS)" -n $(WORKERS) --dist loadgroup $(ARGS)
