@@ -75,7 +75,7 @@ def extensions() -> list[Extension]:
 
         try:
             with redirect_stdout(said):
-                return mypycify(
+                found = mypycify(
                     [f"--config-file={ROOT / 'pyproject.toml'}", *(f"shardkv/{module}" for module in MODULES)],
                     group_name=f"shardkv.compiled.{library_name(source_digest())}",
                     opt_level=os.environ.get("SHARDKV_COMPILE_LEVEL", "2"),
@@ -84,6 +84,9 @@ def extensions() -> list[Extension]:
                 )
         except SystemExit:
             sys.exit(said.getvalue())
+    for extension in found:  # in so long a file, gcc needs twenty seconds for this one warning
+        extension.extra_compile_args = [*extension.extra_compile_args, "-Wno-misleading-indentation"]
+    return found
 
 
 layout = {"packages": packages(), "package_dir": dict(FOLDERS)}
