@@ -66,6 +66,12 @@ def shard_of(key: bytes, shards: int) -> int:
     return slot_of(key) * shards // SLOTS
 
 
+def all_in_shard(keys: Collection[bytes], shard: int, shards: int) -> bool:
+    """Whether `shard_of` gives this shard for each key."""
+    slots = list(map(slot_of, keys)) if b"{" in b"".join(keys) else [crc_hqx(key, 0) % SLOTS for key in keys]
+    return not slots or min(slots) * shards // SLOTS == shard == max(slots) * shards // SLOTS
+
+
 # --- configurations --------------------------------------------------------------------------------------------------
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, IntEnum, auto
-from operator import call
+from operator import call, lt
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
@@ -879,15 +879,21 @@ def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
     return dumps([item for entry in entries for item in entry]) if entries else b""
 
 
-def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
-    """Decode the entries of a chunk. Raises `CodecError`, also if the positions do not ascend."""
+def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
+    """The positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
     items = array(loads_stored(data)) if data else []
-    if len(items) % 2 or any(type(item) is not bytes for item in items):
+    if len(items) % 2 or set(map(type, items)) - {bytes}:
         raise CodecError("a chunk must be an array of positions and payloads")
     positions = items[::2]
-    if any(not before < after for before, after in zip([b"", *positions], positions, strict=False)):
+    if not all(map(lt, [b"", *positions], positions)):
         raise CodecError("the positions of a chunk do not ascend")
-    return list(zip(positions, items[1::2], strict=True))
+    return positions, items[1::2]
+
+
+def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
+    """The inverse of `encode_entries`. Raises as `split_entries`."""
+    positions, payloads = split_entries(data)
+    return list(zip(positions, payloads, strict=True))
 
 
 # --- replies ---------------------------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ MODULES = (
     "protocol.py",
     "machine/group_machine.py",
     "machine/kv_machine.py",
+    "machine/pages.py",
     "machine/shards.py",
     "machine/versioned.py",
     "machine/watches.py",

@@ -4,6 +4,7 @@
     shards           the life of a shard in one group
     watches          what has changed, for clients that watch
     versioned        what the commands of clients do to rows
+    pages            rows in bulk, for moves, backups and restores
     kv_machine       the state machine without shards, and what both machines share
     group_machine    the state machine of a shard group
 

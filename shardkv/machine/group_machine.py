@@ -25,9 +25,10 @@ from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Any
 
-from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS, shard_of
+from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import ANOTHER_GROUP, Control, VersionedMachine
+from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
 from shardkv.machine.shards import (
     NO_SHARD,
     TABLE,
@@ -43,10 +44,7 @@ from shardkv.machine.shards import (
 )
 from shardkv.protocol import (
     MAX_COPY_ROWS,
-    MAX_ENTRIES_BYTES,
     MAX_EPOCH,
-    MAX_KEY_BYTES,
-    MAX_VALUE_BYTES,
     Code,
     DeleteShard,
     Freeze,
@@ -59,7 +57,6 @@ from shardkv.protocol import (
     bad_request,
     checked_identity,
     checked_int,
-    decode_entries,
     encode_entries,
     error,
     first_count,
@@ -68,7 +65,6 @@ from shardkv.protocol import (
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import mypyc_attr
-from shardkv.raftlog.sessions import BadSession, decode_session
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 
@@ -84,8 +80,6 @@ RESTARTS_MAX = 1000
 _FORMAT_KEY = b"format"
 _EPOCH_KEY = b"epoch"
 _IDENTITY_KEY = b"identity"
-_ROW = b"\0"
-_SESSION = b"\1"
 _ENTRY_OVERHEAD_BYTES = 16
 
 _EVENTS: dict[type, Event] = {
@@ -179,7 +173,8 @@ class GroupMachine(VersionedMachine):
         """Do what the table says for this command. Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
-            entries = self._checked_chunk(txn, command) if isinstance(command, InstallChunk) else []
+            after, entries = (command.after, command.entries) if isinstance(command, InstallChunk) else (b"", b"")
+            page = checked_page(entries, after, shard, self.shard_count(txn))
         except CodecError as problem:
             return bad_request(problem)
         record = self.record(txn, shard)
@@ -219,7 +214,7 @@ class GroupMachine(VersionedMachine):
                     record = _as_of(record, now_ms)
                 return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
             case InstallChunk():
-                return self._stage(txn, shard, record, command.after, entries)
+                return self._stage(txn, shard, record, after, page)
             case Install():
                 return (
                     [int(Code.OK)]
@@ -252,50 +247,19 @@ class GroupMachine(VersionedMachine):
     def _retire(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
         txn.put(GARBAGE, scope_of(shard, record), b"")
 
-    def _checked_chunk(self, txn: ReadTxn, chunk: InstallChunk) -> list[tuple[bytes, bytes]]:
-        """The entries of a chunk. Raises `CodecError` if one of them cannot belong to this shard; then none of them
-        is stored."""
-        entries = decode_entries(chunk.entries)
-        shards = self.shard_count(txn)
-        for position, payload in entries:
-            kind, name = position[:1], position[1:]
-            if kind == _ROW and len(name) <= MAX_KEY_BYTES:
-                if shard_of(name, shards) != chunk.shard or not versioned.is_row(payload, MAX_VALUE_BYTES):
-                    raise CodecError(f"not a row of shard {chunk.shard}: {name!r:.60}")
-            elif kind == _SESSION and len(name) == 16:
-                if len(payload) > MAX_ENTRIES_BYTES:
-                    raise CodecError(f"a reply of {len(payload)} bytes")
-            elif kind == _SESSION and len(name) == 8:
-                try:
-                    decode_session(payload)
-                except BadSession as problem:
-                    raise CodecError(str(problem)) from problem
-            else:
-                raise CodecError(f"not the position of an entry: {position!r:.60}")
-        if entries and entries[0][0] <= chunk.after:
-            raise CodecError("the entries of a chunk do not follow its position")
-        return entries
-
-    def _stage(
-        self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, entries: list[tuple[bytes, bytes]]
-    ) -> list[Any]:
+    def _stage(self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, page: CheckedPage) -> list[Any]:
         if after != record.position:
             return error(Code.RESUME, record.position)
-        if not entries:
+        if not page.last:
             return [int(Code.OK), record.position]
-        contents = versioned.Contents(shard, record)
-        found = []
-        for position, payload in entries:
-            name = position[1:]
-            if position[:1] == _ROW:
-                contents.replace(txn, name, None, payload)
-            else:
-                found.append((name, payload))
-        if found:
-            sessions.import_sessions(txn, contents.scope, found)
-        last = entries[-1][0]
-        self.put_record(txn, shard, contents.record()._replace(position=last))
-        return [int(Code.OK), last]
+        scope, rows = scope_of(shard, record), page.rows
+        store_rows(txn, scope, rows)
+        if page.sessions:
+            sessions.import_sessions(txn, scope, page.sessions)
+        total = (record.hash + sum(rows.hashes())) % versioned.HASH_MODULUS
+        record = record._replace(rows=record.rows + len(rows.keys), size=record.size + rows.size(), hash=total)
+        self.put_record(txn, shard, record._replace(position=page.last))
+        return [int(Code.OK), page.last]
 
     def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
         """Serve the copy, if its summary is the one that the source sent."""
@@ -343,8 +307,8 @@ class GroupMachine(VersionedMachine):
             return error(
                 Code.REFUSED, f"shard {shard} is {record.state.name.lower()} at num {num}: nothing to hand over"
             )
-        entries = entries_after(txn, scope_of(shard, record), after)
-        return page_reply(summary_of(txn, shard, record), entries, after, max_bytes)
+        page = read_page(txn, scope_of(shard, record), after, max_bytes)
+        return shard_reply(summary_of(txn, shard, record), page, after)
 
     # --- garbage -----------------------------------------------------------------------------------------------------
 
@@ -402,7 +366,7 @@ def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
     else:
         client = sessions.last_session(txn, scope) if found.sessions else None
         key = versioned.last_key(txn, scope) if client is None and record.rows else None
-        last = _SESSION + client if client is not None else b"" if key is None else _ROW + key
+        last = SESSION + client if client is not None else b"" if key is None else ROW + key
     return Summary(
         record.rows,
         record.size,
@@ -434,11 +398,11 @@ def page_reply(summary: Summary, entries: Iterable[tuple[bytes, bytes]], after: 
 
 def entries_after(txn: ReadTxn, scope: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:
     """The (position, payload) entries after position `after`, in order."""
-    if after[:1] <= _ROW:
+    if after[:1] <= ROW:
         start = scope + after[1:] + b"\0" if after else scope
         for key, payload in versioned.rows_from(txn, scope, start, prefix_stop(scope)):
-            yield _ROW + key, payload
-    client = after[1:] if after[:1] == _SESSION else None
-    if after[:1] <= _SESSION:
+            yield ROW + key, payload
+    client = after[1:] if after[:1] == SESSION else None
+    if after[:1] <= SESSION:
         for name, payload in sessions.export_sessions(txn, scope, client):
-            yield _SESSION + name, payload
+            yield SESSION + name, payload

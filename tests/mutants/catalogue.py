@@ -293,12 +293,7 @@ MACHINES = (
         "no-expiry-after-a-move",
         "a moved shard does not know when its keys expire",
         (
-            Edit(
-                "shardkv.machine.group_machine",
-                "                contents.replace(txn, name, None, payload)",
-                "                txn.put(versioned.ROWS, contents.scope + name, payload)\n"
-                "                contents.count(name, None, payload)",
-            ),
+            Edit("shardkv.machine.pages", "    for key, payload in rows.expiring():\n", "    for key, payload in ():\n"),
         ),
     ),
     Mutant(

@@ -1,0 +1,191 @@
+"""Rows in bulk: the pages in which moves, backups and restores carry a shard.
+
+A page is a list of entries (`shardkv.protocol.encode_entries`) in the order of their positions: first rows, then sessions.
+
+    position                 payload
+    0, key                   the stored row, see `shardkv.machine.versioned`
+    1, name of a session     see `shardkv.raftlog.sessions.export_sessions`
+
+**The rule**: the work is done for a whole page at a time, by built-in functions where that is possible. A call of a Python
+function for each row would double the time.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, NamedTuple
+
+from shardkv.config import all_in_shard, shard_of
+from shardkv.machine.versioned import EXPIRY, ROWS, SCOPE_BYTES, VERSION_BYTES, encode_row, expiry_key, is_row
+from shardkv.protocol import (
+    MAX_COPY_ROWS,
+    MAX_ENTRIES_BYTES,
+    MAX_KEY_BYTES,
+    MAX_VALUE_BYTES,
+    Code,
+    Summary,
+    pack_summary,
+    split_entries,
+)
+from shardkv.raftlog import sessions
+from shardkv.raftlog.codec import CodecError, dumps
+from shardkv.raftlog.sessions import BadSession, decode_session
+from shardkv.store.engine import ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop, u16
+
+ROW = b"\0"
+"""The position of a row is this and its key."""
+SESSION = b"\1"
+"""The position of a session is this and its name."""
+
+_ENTRY_OVERHEAD_BYTES = 16
+_LEAST_ROW = encode_row(1, b"")
+_EXPIRING = b"\x80"
+"""Stored rows that expire are not below this, and all others are."""
+_KEY_LENGTHS = [u16(length) for length in range(MAX_KEY_BYTES + 1)]
+_NO_ROW = blake2b(digest_size=16)
+
+
+# --- reading ---------------------------------------------------------------------------------------------------------
+
+
+class Page(NamedTuple):
+    """Encoded entries, and the position of the last one. Both are b"" if there is none."""
+
+    entries: bytes
+    last: bytes
+
+
+def page_of(
+    rows: Iterable[tuple[bytes, bytes]], max_bytes: int, skip: int = 0, then: Iterable[tuple[bytes, bytes]] = ()
+) -> Page:
+    """As many (key, stored row) as fit, and `then` sessions; at least one entry. The first `skip` bytes of each key are left
+    out."""
+    items: list[bytes] = []
+    room = max_bytes
+    for kind, entries, begin in ((ROW, rows, skip), (SESSION, then, 0)):
+        overhead = _ENTRY_OVERHEAD_BYTES + len(kind) - begin
+        for name, payload in islice(entries, MAX_COPY_ROWS - len(items) // 2):
+            room -= len(name) + len(payload) + overhead
+            if room < 0 and items:
+                return Page(dumps(items), items[-2])
+            items.append(kind + name[begin:])
+            items.append(payload)
+    return Page(dumps(items), items[-2]) if items else Page(b"", b"")
+
+
+def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_sessions: bool = True) -> Page:
+    """The page of a scope that follows position `after`."""
+    rows: Iterable[tuple[bytes, bytes]] = ()
+    then: Iterable[tuple[bytes, bytes]] = ()
+    if after < SESSION:
+        rows = txn.scan(ROWS, scope + after[1:] + b"\0" if after else scope, prefix_stop(scope))
+    if with_sessions and after[:1] <= SESSION:
+        then = sessions.export_sessions(txn, scope, after[1:] if after[:1] == SESSION else None)
+    return page_of(rows, max_bytes, SCOPE_BYTES, then)
+
+
+def shard_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:
+    """The OK reply to READ_SHARD, for the page that follows position `after`."""
+    last = page.last or after
+    return [int(Code.OK), pack_summary(summary), page.entries, last, last < summary.last]
+
+
+# --- checking --------------------------------------------------------------------------------------------------------
+
+
+class Rows(NamedTuple):
+    """Valid keys in order, and their stored rows."""
+
+    keys: list[bytes]
+    payloads: list[bytes]
+
+    def size(self) -> int:
+        """Their part in the size of a shard."""
+        return sum(map(len, self.keys)) + sum(map(len, self.payloads)) - VERSION_BYTES * len(self.keys)
+
+    def hashes(self) -> list[int]:
+        """The `row_hash` of each."""
+        digests = []
+        fresh, lengths = _NO_ROW.copy, _KEY_LENGTHS
+        for key, payload in zip(self.keys, self.payloads, strict=True):
+            digest = fresh()
+            digest.update(lengths[len(key)] + key + payload)
+            digests.append(digest.digest())
+        return list(map(int.from_bytes, digests))
+
+    def expiring(self) -> list[tuple[bytes, bytes]]:
+        """(key, stored row) of those that expire."""
+        if max(self.payloads, default=b"") < _EXPIRING:
+            return []
+        return [row for row in zip(self.keys, self.payloads, strict=True) if row[1] >= _EXPIRING]
+
+
+class CheckedPage(NamedTuple):
+    """A decoded page. `sessions` has (name, payload), and `last` is the last position, b"" if the page is empty."""
+
+    rows: Rows
+    sessions: list[tuple[bytes, bytes]]
+    last: bytes
+
+
+def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> CheckedPage:
+    """Decode a page. Raises `CodecError` unless all entries follow position `after` in order, and can belong to `shard`, one
+    of `shards`. The text names the first entry that cannot; it is a reply in logs and sessions, so its words stay."""
+    positions, payloads = split_entries(entries)
+    count = bisect_left(positions, SESSION)
+    rows = Rows([position[1:] for position in positions[:count]], payloads[:count])
+    known = count if _all_valid(rows, shard, shards) else 0
+    for position, payload in zip(positions[known:], payloads[known:], strict=True):
+        _check_entry(position, payload, shard, shards)
+    if positions and positions[0] <= after:
+        raise CodecError("the entries of a chunk do not follow its position")
+    found = [(position[1:], payload) for position, payload in zip(positions[count:], payloads[count:], strict=True)]
+    return CheckedPage(rows, found, positions[-1] if positions else b"")
+
+
+def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
+    """True only if `_check_entry` accepts each row."""
+    keys, payloads = rows
+    if not keys:
+        return True
+    lengths = set(map(len, payloads))
+    return (
+        max(map(len, keys)) <= MAX_KEY_BYTES
+        and min(lengths) >= VERSION_BYTES
+        and max(lengths) <= VERSION_BYTES + MAX_VALUE_BYTES
+        and min(payloads) >= _LEAST_ROW
+        and all(is_row(payload, MAX_VALUE_BYTES) for _, payload in rows.expiring())
+        and all_in_shard(keys, shard, shards)
+    )
+
+
+def _check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> None:
+    kind, name = position[:1], position[1:]
+    if kind == ROW and len(name) <= MAX_KEY_BYTES:
+        if shard_of(name, shards) != shard or not is_row(payload, MAX_VALUE_BYTES):
+            raise CodecError(f"not a row of shard {shard}: {name!r:.60}")
+    elif kind == SESSION and len(name) == 16:
+        if len(payload) > MAX_ENTRIES_BYTES:
+            raise CodecError(f"a reply of {len(payload)} bytes")
+    elif kind == SESSION and len(name) == 8:
+        try:
+            decode_session(payload)
+        except BadSession as problem:
+            raise CodecError(str(problem)) from problem
+    else:
+        raise CodecError(f"not the position of an entry: {position!r:.60}")
+
+
+# --- writing ---------------------------------------------------------------------------------------------------------
+
+
+def store_rows(txn: WriteTxn, scope: bytes, rows: Rows) -> None:
+    """Write rows that the scope does not have yet. The caller adds them to the shard's record."""
+    for key, payload in zip(rows.keys, rows.payloads, strict=True):
+        txn.put(ROWS, scope + key, payload)
+    for key, payload in rows.expiring():
+        txn.put(EXPIRY, expiry_key(scope, key, payload), b"")
