@@ -4,7 +4,8 @@
   event `imported` of the last process (the program is loaded, no data file is open yet) to the answer of the first
   linearizable get, asked for without pause.
 * `catch-up`: how long a follower needs for what it has missed.
-* `move`: a large shard moves to another group, alone and beside a load on all other shards.
+* `move`: a large shard moves to another group, alone and beside a load on all other shards. Then one client puts into
+  a moving shard, with values of 1,000 bytes: its longest pause is the time for which the shard is frozen.
 * `fail-over`: one client puts without pause. In a trial the leader is killed (-9), or asked to end, which hands over
   leadership first. The trial's time is the longest pause between two answered puts around it. Then the peer is started
   again, and the next trial begins when it has caught up and may vote again.
@@ -15,6 +16,7 @@ The results of the report, each with `kind` and `figures` ({name: {median spread
     catch-up   how, by (snapshot or log), bytes (of the values it missed); seconds, mb_per_s
     move       load, bytes, rate_per_s; seconds, mb_per_s, memory_mb (the most of any peer), and of the others' load: share
                (of the rate that was asked for), p50_ms, p99_ms, p999_ms
+    pause      bytes (of the shard's values); pause_s
     fail-over  way, trials, pauses_ms (all of them, ascending); min_ms p50_ms p90_ms p99_ms max_ms
 """
 
@@ -201,14 +203,15 @@ WAYS = ("kill", "stop")
 class Puts:
     """One client that puts without pause, and when its puts were answered."""
 
-    def __init__(self) -> None:
+    def __init__(self, deadline_s: float = TRIAL_S) -> None:
+        self._deadline_s = deadline_s
         self.answered: list[float] = []
         self.wake = trio.Event()
 
     async def run(self, kv: shardkv.Client) -> None:
         """For ever."""
         while True:
-            await kv.put("failover", b"x" * 128, deadline_s=TRIAL_S)
+            await kv.put("failover", b"x" * 128, deadline_s=self._deadline_s)
             self.answered.append(time.monotonic())
             self.wake.set()
 
@@ -287,6 +290,8 @@ async def failovers(folder: Path, trials: int, tell: Tell) -> list[dict[str, Any
 
 
 MOVED_VALUE_BYTES = 64 << 10
+PAUSE_VALUE_BYTES = 1000
+FILL_BYTES = 4 << 20
 SHARDS = 12
 MOVE_S = 300.0
 WARM_UP_S = 1.0
@@ -315,20 +320,24 @@ class Peak:
 
 async def fill_shard(system: OurSystem, shard: int, size: int) -> int:
     """Put values into one shard until it holds about `size` bytes; how many bytes that are."""
-    rng = Random(1)
     keys = [
         key
         for number in range(size // MOVED_VALUE_BYTES * 4 * SHARDS)
         if shard_of(key := b"move-%d" % number, SHARDS) == shard
     ]
     keys = keys[: max(1, size // MOVED_VALUE_BYTES)]
+    await _put_all(system, keys, MOVED_VALUE_BYTES)
+    return len(keys) * MOVED_VALUE_BYTES
+
+
+async def _put_all(system: OurSystem, keys: Sequence[bytes], value_bytes: int) -> None:
+    rng, step = Random(1), FILL_BYTES // value_bytes
     async with shardkv.connect(system.controllers, deadline_s=60.0) as kv:
-        for at in range(0, len(keys), 64):
-            outcome = await kv.put_many({key: rng.randbytes(MOVED_VALUE_BYTES) for key in keys[at : at + 64]})
+        for at in range(0, len(keys), step):
+            outcome = await kv.put_many({key: rng.randbytes(value_bytes) for key in keys[at : at + step]})
             for failed in outcome.values():
                 if not isinstance(failed, int):
                     raise BenchError(f"a shard could not be filled: {failed}")
-    return len(keys) * MOVED_VALUE_BYTES
 
 
 async def move(system: OurSystem, shard: int, gid: int) -> float:
@@ -412,6 +421,36 @@ async def _beside(
     }
 
 
+async def pausing(folder: Path, sizes: Sequence[int], rounds: int, tell: Tell) -> list[dict[str, Any]]:
+    """Let the only shard of a cluster grow to each size, and measure the pause of a client while it moves."""
+    results, written = [], 0
+    async with our_system(folder, Layout(ctrl_peers=1, groups=2, replicas=3, shards=1), "shardkv x2") as system:
+        for size in sizes:
+            count = size // PAUSE_VALUE_BYTES
+            await _put_all(system, [b"move-%08d" % number for number in range(written, count)], PAUSE_VALUE_BYTES)
+            written, found = count, []
+            for _ in range(rounds):
+                found.append({"pause_s": await _pause(system)})
+                tell(f"a shard of {size / 1e6:.0f} MB moves: its client waits {found[-1]['pause_s']:.2f} s")
+            results.append({"kind": "pause", "bytes": size, "figures": over_rounds(found)})
+    return results
+
+
+async def _pause(system: OurSystem) -> float:
+    """Move shard 0 to the other group; the longest pause of a client that puts into it."""
+    async with network(b"", find_token()) as rpc:
+        owner = (await controller_client(rpc, system.controllers).query()).shards[0]
+    puts = Puts(MOVE_S)
+    async with shardkv.connect(system.controllers) as kv, trio.open_nursery() as nursery:
+        nursery.start_soon(puts.run, kv)
+        await puts.next()
+        begin = time.monotonic()
+        await move(system, 0, 3 - owner)
+        await puts.next()
+        nursery.cancel_scope.cancel()
+    return puts.longest_pause(begin)
+
+
 PARTS = ("restart", "catch-up", "move", "fail-over")
 
 
@@ -426,6 +465,7 @@ class Plan:
     catch_up_rounds: int = 3
     move_bytes: int = 100 << 20
     move_rounds: int = 3
+    pause_bytes: tuple[int, ...] = (10_000_000,)
     measure_s: float = 3.0
     trials: int = 20
     parts: tuple[str, ...] = PARTS
@@ -433,7 +473,15 @@ class Plan:
 
 QUICK = Plan(rounds=2, keys=(10_000,), absent_keys=20_000, catch_up_rounds=1, move_rounds=1, measure_s=2.0, trials=6)
 STANDARD = Plan()
-FULL = Plan(keys=(10_000, 100_000, 1_000_000), rounds=9, absent_keys=200_000, move_rounds=5, measure_s=10.0, trials=200)
+FULL = Plan(
+    keys=(10_000, 100_000, 1_000_000),
+    rounds=9,
+    absent_keys=200_000,
+    move_rounds=5,
+    pause_bytes=(10_000_000, 500_000_000),
+    measure_s=10.0,
+    trials=200,
+)
 
 
 async def run_recovery(folder: Path, plan: Plan, tell: Tell) -> Report:
@@ -451,6 +499,7 @@ async def run_recovery(folder: Path, plan: Plan, tell: Tell) -> Report:
         reporting.probe()
     if "move" in plan.parts:
         results += await moving(folder / "move", plan.move_bytes, plan.move_rounds, plan.measure_s, tell)
+        results += await pausing(folder / "pause", plan.pause_bytes, plan.move_rounds, tell)
         reporting.probe()
     if "fail-over" in plan.parts:
         results += await failovers(folder / "fail-over", plan.trials, tell)
@@ -466,6 +515,7 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
     behind = Grid("A follower catches up", ["how", "by", "MB missed", "seconds", "MB/s"], 2)
     names = ["the others' load", "MB moved", "seconds", "MB/s", "rate/s", "kept", "p50 ms", "p99", "p99.9", "peer MB"]
     move = Grid("A shard moves", names)
+    pause = Grid("A shard moves: the longest pause of its client", ["MB", "seconds", "+-%"], 0)
     failover = Grid(
         "Fail-over: the longest pause of a client, ms", ["leader", "trials", "min", "p50", "p90", "p99", "max"]
     )
@@ -488,10 +538,12 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
                 ]
                 cells += [figure(found, name) for name in ("p50_ms", "p99_ms", "p999_ms")]
                 move.add(result["load"], f"{result['bytes'] / 1e6:.0f}", *cells, figure(found, "memory_mb", ".0f"))
+            case "pause":
+                pause.add(f"{result['bytes'] / 1e6:.0f}", figure(found, "pause_s"), spread_text(found, "pause_s"))
             case "fail-over":
                 words = ("min_ms", "p50_ms", "p90_ms", "p99_ms", "max_ms")
                 failover.add(result["way"], str(result["trials"]), *(figure(found, word, ".0f") for word in words))
-    return [grid for grid in (restart, behind, move, failover) if grid.rows]
+    return [grid for grid in (restart, behind, move, pause, failover) if grid.rows]
 
 
 def recovery_charts(report: Report) -> Sequence[Chart]:

@@ -21,7 +21,7 @@ from shardkv.tools.bench.controllers import (
     watched,
 )
 from shardkv.tools.bench.controllers import Plan as ControllersPlan
-from shardkv.tools.bench.recovery import Plan, Puts, recovery_charts, recovery_grids, run_recovery
+from shardkv.tools.bench.recovery import Plan, Puts, pausing, recovery_charts, recovery_grids, run_recovery
 from shardkv.tools.cli.main import cli
 
 TINY = Plan(
@@ -32,6 +32,7 @@ TINY = Plan(
     catch_up_rounds=1,
     move_bytes=1 << 20,
     move_rounds=1,
+    pause_bytes=(100_000,),
     measure_s=0.3,
     trials=1,
 )
@@ -43,12 +44,12 @@ TINY = Plan(
 async def test_every_part_of_recovery_is_measured(tmp_path: Path) -> None:
     report = await run_recovery(tmp_path, TINY, lambda line: None)
     kinds = [result["kind"] for result in report.results]
-    assert kinds == ["restart"] * 2 + ["catch-up"] * 3 + ["move"] * 3 + ["fail-over"] * 2
+    assert kinds == ["restart"] * 2 + ["catch-up"] * 3 + ["move"] * 3 + ["pause"] + ["fail-over"] * 2
     behind = {result["how"]: result["by"] for result in report.results if result["kind"] == "catch-up"}
     assert behind == {"it has nothing": "log", "it is far behind": "log", "it was away for a moment": "log"}
     for result in report.results:
         assert all(found["median"] is not None for found in result["figures"].values())
-    assert len(recovery_grids(report)) == 4 and len(recovery_charts(report)) == 2
+    assert len(recovery_grids(report)) == 5 and len(recovery_charts(report)) == 2
     json.dumps(report.as_json(), allow_nan=False)
 
 
@@ -61,6 +62,14 @@ async def test_a_group_is_killed_and_its_first_get_timed(tmp_path: Path) -> None
     assert restart["figures"]["listening_s"]["median"] > 0
     assert restart["figures"]["first_get_s"]["median"] > 0
     assert [kill["way"], stop["way"]] == ["kill", "stop"] and kill["pauses_ms"][0] > 0 < stop["pauses_ms"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.process
+async def test_the_pause_of_a_client_is_measured_for_each_size_of_a_moving_shard(tmp_path: Path) -> None:
+    results = await pausing(tmp_path, (10_000, 50_000), 1, lambda line: None)
+    assert [(result["kind"], result["bytes"]) for result in results] == [("pause", 10_000), ("pause", 50_000)]
+    assert all(result["figures"]["pause_s"]["median"] > 0 for result in results)
 
 
 @pytest.mark.slow
