@@ -734,7 +734,7 @@ def moves_shards(data: bytes) -> bool:
 def grows(data: bytes) -> bool:
     """Whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
     if not data.startswith(_MAY_GROW):
-        return not split_epoch(data)[1].startswith(_NEVER_GROW)
+        return not split_epoch(data[:_HEAD_BYTES])[1].startswith(_NEVER_GROW)
     try:
         command = decode_command(data)
     except CodecError:
@@ -747,6 +747,8 @@ def grows(data: bytes) -> bool:
 MAX_EPOCH = _INT64_MAX
 _IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
 _FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
+_HEAD_BYTES = 32
+"""Enough for an epoch, an identity and the tag of a command. To look at more would copy the entries of a chunk."""
 _PUT = prefixes(lambda kind: kind.cls is Put)[0]
 
 
@@ -775,7 +777,7 @@ def split_epoch(data: bytes) -> tuple[int, bytes]:
 
 def meant_for(data: bytes) -> int | None:
     """The identity that a command names, if it does."""
-    return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data)[1])[0]
+    return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
 
 
 def encode_command(command: Command) -> bytes:
