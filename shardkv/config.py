@@ -19,6 +19,7 @@ import json
 from binascii import crc_hqx
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush, heapreplace
 from types import MappingProxyType
 from typing import Any
 
@@ -80,6 +81,8 @@ class ShardConfig:
     num: int
     shards: tuple[int, ...]
     groups: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
+    _owned: dict[int, tuple[int, ...]] = field(default_factory=dict, init=False, repr=False, compare=False)
+    """The shards of each group, after the first `shards_of`."""
 
     def __post_init__(self) -> None:
         if type(self.num) is not int or not 0 <= self.num <= MAX_NUM:
@@ -157,7 +160,9 @@ class ShardConfig:
 
     def shards_of(self, gid: int) -> tuple[int, ...]:
         """The shards that `gid` owns, in order."""
-        return tuple(shard for shard, owner in enumerate(self.shards) if owner == gid)
+        if not self._owned:
+            self._owned.update({owner: tuple(its) for owner, its in _by_owner(self.shards).items()})
+        return self._owned.get(gid, ())
 
     def is_member(self, gid: int) -> bool:
         """Whether the group owns a shard (the labs' `IsMember`). A member without shards is only in `config.groups`."""
@@ -173,7 +178,7 @@ class ShardConfig:
             return
         if NOBODY in self.shards:
             raise ValueError(f"shard {self.shards.index(NOBODY)} has no owner")
-        counts = sorted(self.shards.count(gid) for gid in self.groups)
+        counts = sorted(len(self.shards_of(gid)) for gid in self.groups)
         if counts[-1] > counts[0] + 1:
             raise ValueError(f"unbalanced: one group has {counts[0]} shards, another {counts[-1]}")
 
@@ -270,6 +275,14 @@ def _check_names(groups: Mapping[int, tuple[str, ...]]) -> None:
 # --- balance ---------------------------------------------------------------------------------------------------------
 
 
+def _by_owner(shards: tuple[int, ...]) -> dict[int, list[int]]:
+    """The shards of each owner, in order."""
+    owned: dict[int, list[int]] = {}
+    for shard, gid in enumerate(shards):
+        owned.setdefault(gid, []).append(shard)
+    return owned
+
+
 def _rebalanced(num: int, shards: tuple[int, ...], groups: Mapping[int, tuple[str, ...]]) -> ShardConfig:
     """The labs' `Rebalance`. It works in the same order, so each shard gets the same owner:
 
@@ -278,24 +291,27 @@ def _rebalanced(num: int, shards: tuple[int, ...], groups: Mapping[int, tuple[st
 
     Between groups with equally many shards, the one with the smallest gid counts.
     """
-    owners = list(shards) if groups else [NOBODY] * len(shards)
-    counts = {gid: owners.count(gid) for gid in sorted(groups)}
+    if not groups:
+        return ShardConfig(num, (NOBODY,) * len(shards), groups)
+    owners, had = list(shards), _by_owner(shards)
+    owned = {gid: had.get(gid, []) for gid in groups}
+    fewest = [(len(its), gid) for gid, its in owned.items()]
+    heapify(fewest)
 
-    def give(shard: int, gid: int) -> None:
-        if owners[shard] in counts:
-            counts[owners[shard]] -= 1
+    def give(shard: int) -> int:
+        count, gid = fewest[0]
+        heapreplace(fewest, (count + 1, gid))
         owners[shard] = gid
-        counts[gid] += 1
+        return gid
 
-    # `min` and `max` return the first of several equal groups, and `counts` is sorted by gid.
-    if counts:
-        for shard, gid in enumerate(owners):
-            if gid not in counts:
-                give(shard, min(counts, key=counts.__getitem__))
-        while True:
-            fullest = max(counts, key=counts.__getitem__)
-            emptiest = min(counts, key=counts.__getitem__)
-            if counts[fullest] < counts[emptiest] + 2:
-                break
-            give(owners.index(fullest), emptiest)
+    for shard, gid in enumerate(shards):
+        if gid not in groups:
+            heappush(owned[give(shard)], shard)
+    # No group both gives and takes from here on. So each heap needs to be right only for its own side.
+    most = [(-len(its), gid) for gid, its in owned.items()]
+    heapify(most)
+    while -most[0][0] >= fewest[0][0] + 2:
+        count, gid = most[0]
+        heapreplace(most, (count + 1, gid))
+        give(heappop(owned[gid]))
     return ShardConfig(num, tuple(owners), groups)

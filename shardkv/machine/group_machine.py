@@ -37,6 +37,7 @@ from shardkv.machine.shards import (
     State,
     brought_by,
     incarnation_of,
+    recorded,
     relation,
     restarts_of,
     scope_of,
@@ -158,7 +159,7 @@ class GroupMachine(VersionedMachine):
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
         """See `VersionedMachine`, and `shardkv.replies.Holdings`."""
-        records = {shard: one for shard, one in enumerate(self.records(txn, slice(None))) if one.num}
+        records = {shard: one for shard in recorded(txn) if (one := self.record(txn, shard)).num}
         by_age = sorted(records.values(), key=lambda one: one.num)
         addresses = {one.gid: list(one.addresses) for one in by_age if one.gid}
         rows = [

@@ -42,7 +42,7 @@ from struct import error as StructError
 from typing import NamedTuple
 
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
-from shardkv.store.engine import CorruptRecord, FormatMismatch
+from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn
 from shardkv.store.records import u16
 
 SHARDS = "shards"
@@ -247,6 +247,11 @@ class ShardRecord(NamedTuple):
 
 
 NO_SHARD = ShardRecord()
+
+
+def recorded(txn: ReadTxn) -> list[int]:
+    """The shards that have a record, in order. In a large cluster these are few of all."""
+    return [int.from_bytes(key, "big") for key, _ in txn.scan(SHARDS)]
 
 
 def scope_of(shard: int, record: ShardRecord) -> bytes:
