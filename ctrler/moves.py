@@ -27,9 +27,8 @@ the change is cancelled.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -41,7 +40,6 @@ from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.errors import KvError, Unavailable
 from shardkv.machine.kv_machine import ANOTHER_GROUP
-from shardkv.machine.pages import is_full
 from shardkv.machine.shards import State
 from shardkv.peer.kvsrv import clock_with_suspends
 from shardkv.protocol import (
@@ -105,9 +103,6 @@ NOT_YET_S = 0.01
 NO_SPACE_S = 0.2
 """The pause before a group that is short of space is asked again."""
 
-TURN_S = 0.25
-"""The longest time for which a full page keeps the next one from the same target. If it takes longer, it waits for a slow
-link or a lost frame, and not for the target's processor."""
 
 COPIES_AT_ONCE = 2
 """If the target refuses to install a copy, the shard is copied again. After this many copies there is a pause."""
@@ -244,30 +239,6 @@ def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
 # --- one change ------------------------------------------------------------------------------------------------------
 
 
-class _Turns:
-    """The full pages for one target go one after another. Its clients' requests wait behind all pages that are under way, and
-    one is enough to keep its peers busy."""
-
-    def __init__(self) -> None:
-        self._line = trio.Lock()
-        self._done = trio.Event()
-        self._until = float("-inf")
-
-    @asynccontextmanager
-    async def take(self, entries: bytes) -> AsyncIterator[None]:
-        """Send the page inside the block."""
-        done = trio.Event()
-        if is_full(entries):
-            async with self._line:
-                with trio.move_on_at(self._until):
-                    await self._done.wait()
-                self._done, self._until = done, trio.current_time() + TURN_S
-        try:
-            yield
-        finally:
-            done.set()
-
-
 class Mover:
     """Moves the shards of one change."""
 
@@ -288,7 +259,6 @@ class Mover:
         self._now = now
         self._page = Window(page_bytes, FIRST_PAGE_BYTES)
         """How long a page may be. All shards share it, because their pages wait behind each other."""
-        self._turns: defaultdict[int, _Turns] = defaultdict(_Turns)
         self._copies: dict[int, int] = {}
         self._sources: dict[int, ShardGroup] = {}
         self._frozen: dict[int, tuple[Callable[[], float], float]] = {}
@@ -554,11 +524,9 @@ class Mover:
                     chunk, read_s = await taken.receive()
                 except trio.EndOfChannel:
                     return
-                self._begin_step(target, shard, "copy")
-                async with self._turns[target.gid].take(chunk.entries):
-                    began = trio.current_time()
-                    with noting_slow_bytes() as slow_at:
-                        reply = await self._command(target, "copy", chunk)
+                began = trio.current_time()
+                with noting_slow_bytes() as slow_at:
+                    reply = await self._command(target, "copy", chunk)
                 self._page.took(len(chunk.entries), max(read_s, max(slow_at, default=began) - began))
                 if reply.code not in (Code.OK, Code.RESUME, Code.INSTALLED):
                     raise self._unexpected(target, shard, "copy", reply)

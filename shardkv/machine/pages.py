@@ -31,7 +31,7 @@ from shardkv.protocol import (
     split_entries,
 )
 from shardkv.raftlog import sessions
-from shardkv.raftlog.codec import CodecError, dumps, read_head
+from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.sessions import BadSession, decode_session
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop, u16
@@ -42,7 +42,6 @@ SESSION = b"\1"
 """The position of a session is this and its name."""
 
 _ENTRY_OVERHEAD_BYTES = 16
-_FULL_BYTES = 256 << 10
 _LEAST_ROW = encode_row(1, b"")
 _EXPIRING = b"\x80"
 """Stored rows that expire are not below this, and all others are."""
@@ -87,11 +86,6 @@ def read_page(txn: ReadTxn, scope: bytes, after: bytes, max_bytes: int, *, with_
     if with_sessions and after[:1] <= SESSION:
         then = sessions.export_sessions(txn, scope, after[1:] if after[:1] == SESSION else None)
     return page_of(rows, max_bytes, SCOPE_BYTES, then)
-
-
-def is_full(entries: bytes) -> bool:
-    """Whether a page is so long, or has so many entries, that a peer needs milliseconds for it."""
-    return len(entries) > _FULL_BYTES or (bool(entries) and read_head(entries, 0)[1] >= 2 * MAX_COPY_ROWS)
 
 
 def shard_reply(summary: Summary, page: Page, after: bytes) -> list[Any]:

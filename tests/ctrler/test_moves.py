@@ -6,26 +6,14 @@ from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import Change
-from shardkv.ctrler.moves import TURN_S, Move, Mover, ShardGroup, UnexpectedReply
+from shardkv.ctrler.moves import Move, Mover, ShardGroup, UnexpectedReply
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.pages import Page, page_of, shard_reply
 from shardkv.machine.shards import ShardRecord, State
-from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    MAX_COPY_ROWS,
-    Freeze,
-    Install,
-    InstallChunk,
-    Put,
-    decode_command,
-    encode_command,
-    pack_summary,
-)
+from shardkv.protocol import EMPTY_SUMMARY, Install, Put, encode_command
 from shardkv.raftlog.types import LEVEL
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
@@ -159,49 +147,3 @@ def test_a_position_or_summary_of_another_format_ends_the_move_with_one_line(fie
             await mover._freeze(other, 0, 2, ())
 
     trio.run(main)
-
-
-class OnePage:
-    """As a source, each of its shards is one page. As a target, it takes `seconds` for a page, and notes when each came."""
-
-    addresses: tuple[str, ...] = ()
-
-    def __init__(self, gid: int, page: Page, seconds: float) -> None:
-        self.gid = gid
-        self.wrong_servers: dict[str, str] = {}
-        self.came: list[float] = []
-        self._page, self._seconds = page, seconds
-        self._summary = EMPTY_SUMMARY._replace(last=page.last)
-
-    async def call(self, method: int, args: list[Any], **times: Any) -> list[Any]:
-        return shard_reply(self._summary, self._page, b"")
-
-    async def command(self, command: bytes, **times: Any) -> list[Any]:
-        match decode_command(command):
-            case Freeze():
-                return [0, pack_summary(self._summary)]
-            case InstallChunk(entries=b""):
-                return [0, b""]
-            case InstallChunk():
-                self.came.append(trio.current_time())
-                await trio.sleep(self._seconds)
-                return [0, self._page.last]
-        return [0]
-
-
-@pytest.mark.parametrize(
-    ("rows", "row_bytes", "seconds", "gap_s"),
-    [(MAX_COPY_ROWS, 8, 0.01, 0.01), (1, 1 << 20, 0.01, 0.01), (1, 1 << 20, 4.0, TURN_S), (100, 1000, 0.01, 0.0)],
-)
-def test_full_pages_for_one_target_take_turns(rows: int, row_bytes: int, seconds: float, gap_s: float) -> None:
-    page = page_of(((b"%05d" % n, bytes(row_bytes)) for n in range(rows)), 1 << 20)
-    source, *targets = (OnePage(gid, page, seconds) for gid in (1, 2, 3))
-
-    async def body() -> None:
-        mover = Mover(change(2), Alone(), lambda step, shard: None, trio.current_time)
-        async with trio.open_nursery() as nursery:
-            for shard in range(6):
-                nursery.start_soon(mover.move, Move(shard, source, targets[shard % 2]))
-
-    trio.run(body, clock=MockClock(autojump_threshold=0))
-    assert [target.came for target in targets] == [pytest.approx([0.0, gap_s, 2 * gap_s])] * 2
