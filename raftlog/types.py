@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import NamedTuple
 
+from shardkv.raftlog import features
+
 PeerId = int
 """The number of a peer in its group, counted from 0. It is not an address."""
 
@@ -233,6 +235,8 @@ class ReplacementRefused:
     why: str
     later: bool = True
 
+
+NEEDS_UPGRADE = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
 
 NO_MAJORITY = "no majority without peer"
 """In a refusal: the other peers are too few, so it is useless to ask again. The reply to PEER_REPLACE has only the text,

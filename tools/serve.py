@@ -31,10 +31,11 @@ import json
 import os
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -219,8 +220,7 @@ def _serve(
         return report.fail(f"{settings.name}: --failpoints: {wrong}", USAGE)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
-    # All imported objects stay for ever, so the garbage collector can ignore them.
-    gc.collect()
+    # Nearly all objects so far stay for ever, so the garbage collector can ignore them.
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     if report.as_json:
@@ -331,9 +331,21 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
         stop.set()
 
 
+def prepare(arguments: Sequence[str]) -> None:
+    """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
+    for module in (
+        "shardkv.tools.cluster.peer_directory",
+        "shardkv.tools.cluster.processes",
+        "tomllib",
+        "encodings.idna",
+    ):
+        import_module(module)
+
+
 def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> int:
     """`python -m shardkv.tools.serve FILE [--json] [--new] [--failpoints[=SPEC,...]] [--pid-fd=N]`, which `shardkv
     up` uses. Returns the exit code."""
+    gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
     words = list(sys.argv[1:] if arguments is None else arguments)
     files = [word for word in words if not word.startswith("--")]
     unknown = [word for word in words if word.startswith("--") and word.partition("=")[0] not in _OPTIONS]

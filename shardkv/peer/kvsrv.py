@@ -13,7 +13,6 @@ meta/clock. At level 1, version 0.1.0 may run in between, and nothing would show
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -23,6 +22,7 @@ import trio
 
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.watches import ChangesElsewhere, Watchers
+from shardkv.peer.suspends import clock_with_suspends
 from shardkv.raftlog import features
 from shardkv.raftlog.group_clock import ALONE, ALONE_IF_AWAITED, WITH_A_COMMIT, GroupClock, Slack, StoredTime
 from shardkv.raftlog.levels import check_offered
@@ -60,26 +60,6 @@ LOOK_S = 1.0
 """While keys wait to expire, the clocks are read this often: no timer notices a suspend, or that a clock was set."""
 
 _Item = tuple[Operation, Callable[[OperationOutcome], Any]]
-
-
-def _suspended_s() -> float:
-    """For how long this machine was suspended, plus a constant. A pause between the two readings makes it too small.
-    Without a boot clock, as on macOS, it is CLOCK_MONOTONIC that goes on while Python's clock stands still."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) - time.monotonic()
-
-
-def clock_with_suspends() -> Callable[[], float]:
-    """Trio's clock, which may be a virtual one, plus the suspends that it leaves out. Any thread may read it."""
-    running = trio.lowlevel.current_clock().current_time
-    first = latest = max(_suspended_s() for _ in range(3))
-
-    def clock() -> float:
-        nonlocal latest
-        if (found := _suspended_s()) > latest + 0.01:  # less is noise
-            latest = found
-        return running() + (latest - first)
-
-    return clock
 
 
 def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:

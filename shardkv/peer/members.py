@@ -19,11 +19,10 @@ from shardkv.errors import Refused, Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Code, Method, checked_int
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
-from shardkv.raftlog.member_rules import NEEDS_UPGRADE
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.types import LogId, Membership
+from shardkv.raftlog.types import NEEDS_UPGRADE, LogId, Membership
 from shardkv.replies import code_in, reason_in, reply_array
 from shardkv.store.engine import CannotOpen
 

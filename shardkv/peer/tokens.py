@@ -11,17 +11,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
 from shardkv.errors import Refused, Unavailable
-from shardkv.peer.standing import Standing
 from shardkv.peer.status import UNHEARD_S
 from shardkv.protocol import checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
 from shardkv.replies import Reply
+
+if TYPE_CHECKING:
+    from shardkv.peer.standing import Standing
 
 ASK_S = 2.0
 """How often a peer asks for the list, in seconds."""

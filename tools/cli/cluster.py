@@ -23,6 +23,7 @@ from shardkv.tools.cli.common import (
     told_to_end,
 )
 from shardkv.tools.cli.serve import checked_addresses, setting_options
+from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.cluster.setting_table import TUNING, fields_of, option_name
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
 
@@ -84,6 +85,7 @@ def up(
               shardkv up --from notes --detach
     --json: started [name], running [name], troubles {name: text}.
     """
+    load_peer_program()
     from shardkv.tools.cluster.local import Layout
     from shardkv.tools.cluster.old_keys import access_lines
 
@@ -304,6 +306,8 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
               shardkv peer add server-1-3 --address 10.0.0.4:7100 --dir three
     --json: name, done, votes.
     """
+    if address is None:  # as in a cluster of `shardkv up`
+        load_peer_program()
     from shardkv.tools.cluster.members import add_peer
 
     given = () if address is None else checked_addresses("--address", address)
@@ -364,6 +368,8 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
               shardkv group add 2 --address 10.0.0.4:7200 --dir three
     --json: gid, done, joined.
     """
+    if address is None:  # as in a cluster of `shardkv up`
+        load_peer_program()
     from shardkv.tools.cluster.new_files import add_group_elsewhere
 
     given = () if address is None else checked_addresses("--address", address)

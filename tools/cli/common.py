@@ -70,6 +70,13 @@ def _exit_code(error: BaseException) -> int | None:
     """None for a defect."""
     if isinstance(error, OSError | MemoryError):  # then nothing more may be imported
         return UNREACHABLE
+    match error:  # everyday results, for which nothing needs to be loaded
+        case NoKey() | VersionMismatch():
+            return NEGATIVE
+        case Refused() | BadText():
+            return USAGE
+        case Maybe():
+            return MAYBE
     from shardkv.raftlog.codec import CodecError
     from shardkv.raftlog.net.base import NetworkError
     from shardkv.store.engine import StoreError
@@ -78,12 +85,8 @@ def _exit_code(error: BaseException) -> int | None:
     from shardkv.tools.cluster.toml_file import SettingsError
 
     match error:
-        case NoKey() | VersionMismatch():
-            return NEGATIVE
-        case Refused() | CodecError() | SettingsError() | WrongCall() | BadText():
+        case CodecError() | SettingsError() | WrongCall():
             return USAGE
-        case Maybe():
-            return MAYBE
         case Unavailable() | NetworkError() | StoreError() | ClusterError() | ProcessError():
             return UNREACHABLE
     return None

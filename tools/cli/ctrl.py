@@ -225,11 +225,11 @@ async def _take_in(
     client: ControllerClient, gid: int, addresses: tuple[str, ...], limit: float, folder: Path | None
 ) -> int:
     """Join. If there is no configuration yet, this group makes the first one."""
-    from shardkv.tools.cluster.new_files import refuse_if_used
-
     if (await client.query(deadline_s=limit)).num:
         return await client.join({gid: addresses}, deadline_s=limit)
     if folder is not None:
+        from shardkv.tools.cluster.new_files import refuse_if_used
+
         await refuse_if_used(folder, gid)
     return await client.init({gid: addresses}, deadline_s=limit)
 

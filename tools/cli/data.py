@@ -61,9 +61,12 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
 
     async def go() -> T:
         import shardkv
-        from shardkv.tools.cluster.peer_calls import controllers_at
 
-        controllers = known if connect is None else await controllers_at(cluster, token, known)
+        controllers = known
+        if connect is not None:
+            from shardkv.tools.cluster.peer_calls import controllers_at
+
+            controllers = await controllers_at(cluster, token, known)
         options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": cluster}
         if token is not None:
             options["token"], options["ca"] = token.text, token.ca or ""

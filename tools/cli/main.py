@@ -115,9 +115,9 @@ def cli() -> None:
 
 def main(command: click.Command = cli) -> None:
     """Run what the process was called with, and end the process."""
-    # Most objects of a short command are those of its modules, and none of them is garbage. So look for garbage less
-    # often, and not at all when the process ends.
-    gc.set_threshold(50_000)
+    # Most objects of a short command are those of its modules, and none of them is garbage. So look for garbage only
+    # when there are more objects than these, and not at all when the process ends.
+    gc.set_threshold(100_000)
     atexit.register(gc.freeze)
     guard_streams()
     try:

@@ -29,6 +29,8 @@ import shardkv
 
 ROOT = Path(shardkv.__file__).resolve().parent.parent
 """The folder from which `shardkv` is imported: the checkout or site-packages."""
+PEER_MODULES = ("shardkv.ctrler.service", "shardkv.tools.serve")
+"""What a peer needs. The first one also loads what the peers of shard groups need."""
 MESSAGE_BYTES = 64 << 10
 NAME_BYTES = 15
 """Linux keeps this much of a process's name."""
@@ -131,6 +133,13 @@ def fork_server() -> ForkServer:
     return _server
 
 
+def load_peer_program() -> None:
+    """Have the fork server load what a peer needs, and do not wait for that. A command that will start peers calls this
+    before it loads its own modules, so that both happen at the same time."""
+    if sys.platform == "linux":  # elsewhere no peer is started
+        fork_server().load(*PEER_MODULES).close()
+
+
 @atexit.register
 def _end() -> None:
     if _server is not None:
@@ -142,6 +151,7 @@ def _end() -> None:
 
 def main() -> int:
     """Fork for each message until the socket closes. Each fork then runs its program."""
+    gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the programs
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody asks how they ended
     with socket.socket(fileno=int(sys.argv[1])) as launcher:
@@ -156,7 +166,6 @@ def main() -> int:
             if prepare := getattr(sys.modules[start.modules[-1]], "prepare", None):
                 prepare(start.words)
             if len(sys.modules) > known:
-                gc.collect()
                 gc.freeze()  # the garbage collector leaves these objects alone, so all forks share their memory
             answer, *given = descriptors
             if given and os.fork() == 0:

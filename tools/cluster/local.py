@@ -34,7 +34,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.cluster.claim import check_found_files, ignore_in_git, refuse_other_data
-from shardkv.tools.cluster.fork_server import fork_server
+from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
 from shardkv.tools.cluster.old_keys import Source, fit_number, imported, raise_floors
 from shardkv.tools.cluster.peer_calls import (
     POLL_S,
@@ -50,7 +50,6 @@ from shardkv.tools.cluster.peer_calls import (
 )
 from shardkv.tools.cluster.present import catch_up, present_peers, refuse_unlisted
 from shardkv.tools.cluster.processes import (
-    MODULES,
     LockHeld,
     PeerProcess,
     ProcessError,
@@ -217,8 +216,9 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
         """The addresses by name, of one group or of all."""
-        manifest = self.manifest
-        return {name: self.address(name) for name in manifest.names(gid)}
+        groups = self.manifest.groups
+        gids = sorted(groups) if gid is None else [gid]
+        return {peer_name(one, peer): address for one in gids for peer, address in groups[one].address_by_peer.items()}
 
     async def present_addresses(self) -> dict[str, str]:
         """The addresses of all peers by name. A cluster of `shardkv init` may have been changed from another copy of its
@@ -390,7 +390,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def _up(self, layout: Layout, report: UpReport, limit_s: float) -> None:
         with self.locked():
-            with fork_server().load(*MODULES) as loaded:  # while the directories are created
+            with fork_server().load(*PEER_MODULES) as loaded:  # while the directories are created
                 manifest = self.prepare(layout)
                 gids = [gid for gid, group in manifest.groups.items() if group.active]
                 await trio.lowlevel.wait_readable(loaded)
@@ -556,8 +556,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """End peers, all at the same time: first by a request, then by SIGTERM, then by SIGKILL."""
         if not names:
             return
-        addresses = {name: self.address(name) for name in names}
-        manifest = self.manifest
+        manifest, listed = self.manifest, self.addresses()
+        addresses = {name: listed.get(name) or self.address(name) for name in names}  # the second raises
         left: list[str] = []
 
         async def end(name: str, rpc: RpcClient) -> None:
@@ -757,7 +757,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         manifest = self.prepare(Layout())
         report = UpReport()
         for name in manifest.names(gid):
-            self.start_one(name, report)
+            self.start_one(name, report, fork=True)
         return manifest, report
 
     async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:

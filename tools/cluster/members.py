@@ -19,10 +19,9 @@ from shardkv.errors import KvError, Refused, Unavailable
 from shardkv.peer.members import GroupMembers, change_members
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
 from shardkv.protocol import Method
-from shardkv.raftlog.member_rules import NEEDS_UPGRADE
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
-from shardkv.raftlog.types import LogId
+from shardkv.raftlog.types import NEEDS_UPGRADE, LogId
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.health import STILL_COUNTS, GroupHealth
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, UpReport, WrongCall
@@ -37,7 +36,7 @@ AGREE_S = 30.0
 """How long a group may take to commit a change."""
 KNOWN_S = 10.0
 """How long a removal waits until the rest of the cluster knows the peers that stay."""
-ASK_AGAIN_S = 0.1
+ASK_AGAIN_S = 0.05
 ASIDE = ".removed"
 """The ending that the directory of a removed peer gets."""
 
@@ -203,7 +202,7 @@ async def _add_here(change: _Change, found: GroupMembers, address: str) -> None:
         settings = change.planned(found, {change.peer: address}).settings(cluster.folder, change.gid, change.peer)
         (create_peer if change.gid else create_controller)(settings, recover_to=at)
     await change.write(change.planned(found, {change.peer: address}), found)
-    cluster.start_one(name, UpReport())
+    cluster.start_one(name, UpReport(), fork=True)
 
 
 async def _until_it_votes(change: _Change) -> None:

@@ -25,6 +25,7 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +33,7 @@ import trio
 
 from shardkv.places import log_file, pid_file
 from shardkv.systems import need_linux
-from shardkv.tools.cluster.fork_server import KEPT, Start, fork_server
+from shardkv.tools.cluster.fork_server import KEPT, PEER_MODULES, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
 from shardkv.tools.cluster.fork_server import child_environment as child_environment
 
@@ -49,8 +50,6 @@ PORTS_VARIABLE = "_SHARDKV_PORTS"
 """For our own tests, which run side by side. With "1/3" in it, `free_ports` keeps to the second third of `PORTS`."""
 PROGRAM = ("-m", "shardkv.tools.serve")
 """The arguments of Python that run a peer."""
-MODULES = ("shardkv.ctrler.service", "shardkv.tools.serve")
-"""What a peer needs. The first one also loads what the peers of shard groups need."""
 
 
 class ProcessError(Exception):
@@ -133,7 +132,7 @@ class PeerProcess:
         return True
 
     def _fork(self, settings: Path, lock: int, log: int) -> int:
-        start = Start(MODULES, (str(settings), "--json", f"--pid-fd={KEPT}", *self._options()), self.name)
+        start = Start(PEER_MODULES, (str(settings), "--json", f"--pid-fd={KEPT}", *self._options()), self.name)
         with fork_server().start(start, log, log, keep=lock) as answer:
             pid = answer.read()
         if not pid:
@@ -349,10 +348,12 @@ def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
     found: list[int] = []
     part, parts = map(int, os.environ.get(PORTS_VARIABLE, "0/1").split("/"))
     size = len(PORTS) // parts
-    for port in random.SystemRandom().sample(PORTS[part % parts * size :][:size], size):
+    ports = PORTS[part % parts * size :][:size]
+    # Nearly always a few random ones are enough. To shuffle them all would take a tenth of `shardkv up`.
+    for port in chain(random.SystemRandom().sample(ports, min(size, 4 * count + 16)), ports):
         if len(found) == count:
             return found
-        if port not in avoid and port_is_free("127.0.0.1", port):
+        if port not in avoid and port not in found and port_is_free("127.0.0.1", port):
             found.append(port)
     raise ProcessError(f"fewer than {count} free ports in {PORTS.start}..{PORTS.stop - 1}")
 
