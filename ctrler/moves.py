@@ -41,7 +41,7 @@ from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.errors import KvError, Unavailable
 from shardkv.machine.kv_machine import ANOTHER_GROUP
 from shardkv.machine.shards import State
-from shardkv.peer.kvsrv import clock_with_suspends
+from shardkv.peer.suspends import clock_with_suspends
 from shardkv.protocol import (
     MAX_PAGE_BYTES,
     Code,

@@ -26,6 +26,7 @@ from shardkv.raftlog import features, leadership
 from shardkv.raftlog.state import CoreState, Leader, Progress
 from shardkv.raftlog.types import (
     MAX_VOTERS,
+    NEEDS_UPGRADE,
     LogId,
     Member,
     Membership,
@@ -33,7 +34,6 @@ from shardkv.raftlog.types import (
     ReplacementRefused,
 )
 
-NEEDS_UPGRADE = f"a group changes its members from level {features.MEMBER_CHANGES} on: run `shardkv upgrade` first"
 NOT_NOW = ReplacementRefused("the leader or the membership has just changed: try again in a moment")
 
 

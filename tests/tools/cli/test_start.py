@@ -1,0 +1,93 @@
+"""What commands and peers load and read when they start. Scripts and crash tests start them hundreds of times."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from shardkv.tools.cluster import local, processes
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.settings import need_manifest, write_manifest
+
+TELLING = """
+import atexit, gc, sys
+from shardkv.tools.cli.main import main
+searches = lambda: sum(generation["collections"] for generation in gc.get_stats())
+before = searches()
+atexit.register(lambda: print(searches() - before, *sys.modules, file=sys.stderr))
+main()
+"""
+"""The command. Its last line says how often it has looked for garbage, and names its modules."""
+OF_A_PEER = {"lmdb", "shardkv.raftlog.node", "shardkv.raftlog.state", "shardkv.peer.host"}
+
+
+def shardkv(folder: Path, *words: str, code: int = 0) -> tuple[int, set[str]]:
+    command = [sys.executable, "-P", "-c", TELLING, *words, "--dir", str(folder)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stderr
+    searches, *modules = done.stderr.splitlines()[-1].split()
+    return int(searches), set(modules)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """A running cluster. The logs of its peers name each module that they load themselves."""
+    folder = tmp_path_factory.mktemp("start") / "data"
+    command = [sys.executable, "-P", "-m", "shardkv", "up", "--detach", "--dir", str(folder)]
+    try:
+        subprocess.run(
+            [*command, "--ctrl-peers=1", "--replicas=1"],
+            env={**processes.child_environment(), "PYTHONPROFILEIMPORTTIME": "1"},
+            capture_output=True,
+            check=True,
+        )
+        shardkv(folder, "put", "there", "yes")
+        yield folder
+    finally:
+        shardkv(folder, "down")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(("words", "code"), [("get there", 0), ("get missing", 1), ("put other 1", 0)])
+def test_a_get_or_a_put_loads_little_more_than_the_client(folder: Path, words: str, code: int) -> None:
+    searches, modules = shardkv(folder, *words.split(), code=code)
+    ours = {name for name in modules if name.startswith("shardkv.")}
+    assert not modules & {*OF_A_PEER, "rich", "shardkv.tools.cluster.local", "shardkv.tools.cluster.peer_calls"}
+    assert not [name for name in ours if name.startswith(("shardkv.machine", "shardkv.ctrler"))]
+    assert len(ours) <= 85, sorted(ours)
+    assert searches == 0
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(("words", "code"), [("status --json", 0), ("ctrl join 2", 2), ("ctrl status --json", 0)])
+def test_a_command_that_only_calls_peers_loads_no_peer(folder: Path, words: str, code: int) -> None:
+    assert not shardkv(folder, *words.split(), code=code)[1] & OF_A_PEER
+
+
+@pytest.mark.process
+def test_a_forked_peer_finds_our_modules_loaded(folder: Path) -> None:
+    logs = [path.read_text() for path in (folder / "logs").iterdir()]
+    loaded = [line for log in logs for line in log.splitlines() if line.startswith("import time:")]
+    assert len(logs) == 3 and not [line for line in loaded if "shardkv" in line or "tomllib" in line]
+
+
+def test_the_addresses_of_all_peers_cost_one_reading_of_the_manifest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_manifest(tmp_path, Layout().local_manifest())
+    cluster, read = LocalCluster(tmp_path), []
+    expected = [(name, cluster.address(name)) for name in cluster.manifest.names()]
+    monkeypatch.setattr(local, "need_manifest", lambda folder: read.append(folder) or need_manifest(folder))
+    assert list(cluster.addresses().items()) == expected and len(read) == 1
+    assert list(cluster.addresses(1).items()) == expected[3:6]
+
+
+def test_the_last_free_ports_are_found_and_none_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(processes.PORTS_VARIABLE, raising=False)
+    monkeypatch.setattr(processes, "PORTS", range(100, 140))
+    monkeypatch.setattr(processes, "port_is_free", lambda host, port: port in (100, 110, 120, 130))
+    assert sorted(processes.free_ports(3, frozenset({110}))) == [100, 120, 130]
+    with pytest.raises(processes.ProcessError, match="fewer than 5 free ports"):
+        processes.free_ports(5)
