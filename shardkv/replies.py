@@ -18,12 +18,15 @@ from shardkv.config import MAX_GID, MAX_NUM
 from shardkv.protocol import (
     COMMANDS,
     ERROR_FIELDS,
+    MAX_KEY_BYTES,
     MAX_REASON_CHARS,
+    MAX_VALUE_BYTES,
     STEPS,
     Code,
     Command,
     GetStep,
     Method,
+    SetStep,
     Step,
     Summary,
     Transact,
@@ -258,9 +261,17 @@ def page_of(reply: Reply) -> Page:
     rows: list[Row] = []
     after: bytes | None = None
     for row in array(listed):
-        after, value, version = _row(row)
-        if value is not None:
-            rows.append(Row(after, value, version))
+        after, value, version = row if type(row) is list and len(row) == 3 else _row(row)
+        if (
+            type(after) is type(value) is bytes
+            and type(version) is int
+            and len(after) <= MAX_KEY_BYTES
+            and len(value) <= MAX_VALUE_BYTES
+            and 0 < version <= _NUMBER_MAX
+        ):
+            rows.append(tuple.__new__(Row, row))  # in half the time of the constructor
+        else:
+            _row(row)  # raises, unless the key has expired
     if not _flag(more, "whether more rows follow"):
         return Page(rows, None)
     if after is None:
@@ -313,6 +324,8 @@ def _outcome(command: Transact, value: Any) -> TxnOutcome:
     steps = command.steps if held else command.otherwise
     if len(items) != len(steps) + 1:
         raise CodecError(f"{len(items) - 1} results for {len(steps)} steps")
+    if set(map(type, steps)) == {SetStep} and set(map(type, items[1:])) == {int}:  # a batch of `put_many`
+        return TxnOutcome(held, items[1:])
     return TxnOutcome(held, [_result(step, items[at]) for at, step in enumerate(steps, 1)])
 
 
@@ -383,7 +396,10 @@ def has_values(reply: Reply) -> bool:
 
 
 def _has_bytes(result: Any) -> bool:
-    return any(map(_has_bytes, result)) if type(result) is list else type(result) is bytes
+    if type(result) is not list:
+        return type(result) is bytes
+    kinds = set(map(type, result))
+    return bytes in kinds or (list in kinds and any(map(_has_bytes, result)))
 
 
 # --- shards -----------------------------------------------------------------------------------------------------------

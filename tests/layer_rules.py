@@ -15,7 +15,7 @@ LAYERS = {
         "version errors systems places",
         "config compiled",
         "protocol",
-        "arguments failures methods replies",
+        "arguments failures methods put_batches replies",
         "txn",
         "machine client",
         "redis",

@@ -339,9 +339,9 @@ class Client(ClientCore):
         was, and `Maybe` if some were or may have been.
         """
         lasts_ms = ttl_ms(ttl)
-        steps = {key: SetStep(key_bytes(key), value_bytes(value), lasts_ms) for key, value in values.items()}
+        puts = many.Puts(list(values), [*map(key_bytes, values)], [*map(value_bytes, values.values())])
         try:
-            found = await many.put_many(self, steps, self._deadline(deadline_s), check=check)
+            found = await many.put_many(self, puts, lasts_ms, self._deadline(deadline_s), check=check)
         except Maybe as unknown:
             _advise(unknown)
             raise
@@ -626,6 +626,10 @@ class SyncScan:
     def __next__(self) -> Row:
         if not self._has_begun:
             self._scan, self._has_begun = self._scans.ready(), True
+        try:
+            return self._scan._rows.popleft()  # a coroutine for each row would take longer than all else
+        except IndexError:
+            pass
         try:
             return _finished(self._scan.__anext__())
         except StopAsyncIteration:

@@ -15,10 +15,12 @@ first attempts itself (`first_attempt`).
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import zip_longest
+from itertools import accumulate, zip_longest
+from operator import add
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
@@ -84,29 +86,49 @@ async def get_many(client: Sender, keys: Mapping[K, bytes], limit: float | None)
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
 
+class Puts(NamedTuple, Generic[K]):
+    """The keys as the caller has spelled them, their bytes, and their values. With an object for each put, the garbage
+    collector would take longer than the call."""
+
+    keys: Sequence[K]
+    raw: Sequence[bytes]
+    values: Sequence[bytes]
+
+    def only(self, places: Sequence[int]) -> Puts[K]:
+        """Some of them."""
+        return Puts(
+            [self.keys[at] for at in places], [self.raw[at] for at in places], [self.values[at] for at in places]
+        )
+
+
 async def put_many(
-    client: Sender, steps: Mapping[K, SetStep], limit: float | None, *, check: bool
+    client: Sender, puts: Puts[K], ttl_ms: int | None, limit: float | None, *, check: bool
 ) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
-    puts = _Puts(client, limit, client._writing(limit))
-    found: dict[K, Any] = dict.fromkeys(steps)
+    batches = _Puts(client, limit, client._writing(limit))
+    found: dict[K, Any] = {}
     while True:  # also without keys: a closed client must raise
-        puts.steps, later = {}, {}
-        for key, step in steps.items():
-            if step.key in puts.steps:
-                later[key] = step
-            else:
-                puts.steps[step.key] = step
-        versions = await puts.run(list(puts.steps))
-        found.update({key: versions[step.key] for key, step in steps.items()})
-        steps = {}
-        for key, step in later.items():
+        values, later = dict(zip(puts.raw, puts.values, strict=True)), []
+        if len(values) < len(puts.raw):
+            values = {}
+            for at, raw in enumerate(puts.raw):
+                if raw in values:
+                    later.append(at)
+                else:
+                    values[raw] = puts.values[at]
+        batches.values, batches.ttl_ms = values, ttl_ms
+        versions = await batches.run(list(values))
+        found.update(zip(puts.keys, map(versions.__getitem__, puts.raw), strict=True))
+        again = []
+        for at in later:
+            key = puts.keys[at]
             if isinstance(found[key], Unavailable | Maybe):  # the first put might take effect after this one
                 found[key] = Unavailable(f"{NOT_SENT}: {found[key]}")
             else:
-                steps[key] = step
-        if not steps:
+                again.append(at)
+        if not again:
             break
+        puts = puts.only(again)
     if check:
         _raise_failure(found)
     return found
@@ -323,8 +345,8 @@ class _Batches(Generic[T]):
 class _Puts(_Batches[int]):
     """The batches of `put_many`."""
 
-    steps: dict[bytes, SetStep]
-    """By key."""
+    values: dict[bytes, bytes]
+    ttl_ms: int | None
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """The shards take turns, so that one that is moving does not take all places."""
@@ -332,25 +354,30 @@ class _Puts(_Batches[int]):
         return [batch for turn in turns for batch in turn if batch is not None]
 
     def _of_shard(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
-        first, size, most = 0, 0, min(PUT_KEYS, self._batch_keys)
-        for number, key in enumerate(keys):
-            more = len(key) + len(self.steps[key].value)
-            if number > first and (number - first == most or size + more > PUT_BYTES):
-                yield _Batch(shard, keys[first:number])
-                first, size = number, 0
-            size += more
-        yield _Batch(shard, keys[first:])
+        first, most = 0, min(PUT_KEYS, self._batch_keys)
+        while first < len(keys):
+            some = keys[first : first + most]
+            ends = [*accumulate(map(add, map(len, some), self._lengths(some)))]
+            count = bisect_right(ends, PUT_BYTES) or 1
+            yield _Batch(shard, some[:count])
+            first += count
+
+    def _lengths(self, keys: list[bytes]) -> Iterator[int]:
+        return map(len, map(self.values.__getitem__, keys))
 
     def _size(self, batch: _Batch) -> int:
-        return sum([max(len(self.steps[key].value), self._key_bytes) for key in batch.keys])
+        least = self._key_bytes
+        return sum([size if size > least else least for size in self._lengths(batch.keys)])
 
     def _is_small(self, batch: _Batch) -> bool:
-        return sum([len(self.steps[key].value) for key in batch.keys]) < REQUEST_BYTES
+        return sum(self._lengths(batch.keys)) < REQUEST_BYTES
 
     def _command(self, batch: _Batch) -> Put | Transact:
-        steps = tuple([self.steps[key] for key in batch.keys])
-        key, value, ttl_ms = steps[0]
-        return Put(key, value) if len(steps) == 1 and ttl_ms is None else Transact((), steps)
+        keys, values, ttl_ms = batch.keys, self.values, self.ttl_ms
+        if len(keys) == 1 and ttl_ms is None:
+            return Put(keys[0], values[keys[0]])
+        # `tuple.__new__` takes half the time of the constructor.
+        return Transact((), tuple([tuple.__new__(SetStep, (key, values[key], ttl_ms)) for key in keys]))
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
         command = self._command(batch)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import heapq
+from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Protocol
+from operator import itemgetter
+from typing import Any, NamedTuple, Protocol
 
 from shardkv.client.background import Runner, going_on
 from shardkv.client.first_attempt import FirstAttempts, ReadRequest
@@ -17,6 +18,11 @@ from shardkv.client.session import read_result
 from shardkv.errors import KvError
 from shardkv.protocol import MAX_PAGE_ROWS, Method
 from shardkv.replies import Page, Reply, Row, page_of
+
+MERGE_ROWS, SHARD_ROWS = 16_384, 64
+"""One step sorts at most so many rows, which takes a few milliseconds. If there are many shards, so many of each."""
+
+_KEY, _VALUE = itemgetter(0), itemgetter(1)
 
 
 class PageReader(Protocol):
@@ -42,46 +48,65 @@ def page_args(shard: int, start: bytes, stop: bytes | None, limit: int, in_fligh
 def page_in(reply: Reply, in_flight: InFlightBytes, seconds: float) -> Page:
     """The reply to a SCAN, which took so long. Its size is an estimate for the next one."""
     page = read_result(reply, page_of)
-    size = sum(len(row.key) + len(row.value) for row in page.rows)
+    size = sum(map(len, map(_KEY, page.rows))) + sum(map(len, map(_VALUE, page.rows)))
     in_flight.learn_size(size)
     in_flight.page.took(size, seconds)
     return page
+
+
+class _Held(NamedTuple):
+    """The rows of a shard that are not merged yet, and the first key of its next page. With at most `low` rows, half of its
+    last page is used up."""
+
+    rows: list[Row]
+    after: bytes | None
+    low: int
 
 
 @dataclass(slots=True)
 class _Merge:
     """How far a scan has come. Once it is made, `rows` are taken and pages arrive, and nothing else changes.
 
-    Invariant: each shard that may have more rows is in one of two places. If its page has rows left, it is in `heap`.
-    Otherwise it is in `wanted`, with the first key of its next page.
+    Invariant: each shard that may have more rows is in `held` or in `wanted`, or in both.
     """
 
     wanted: dict[int, bytes]
+    """The first key of each page that is read before the next step."""
     left: int | None
     """What the limit allows after `rows`."""
-    heap: list[tuple[bytes, int, int, Page]] = field(default_factory=list)
-    """The next key of a shard, the shard, the place of that key in its page, and the page."""
+    held: dict[int, _Held] = field(default_factory=dict)
     rows: deque[Row] = field(default_factory=deque)
     arrived: dict[int, Page] = field(default_factory=dict)
     """The wanted pages that were read. They stay here if their step fails or is cancelled."""
 
-    def next(self, most: int) -> _Merge:
-        """When all wanted pages have arrived: collect at `most` so many rows, until a shard needs its next page."""
-        wanted, heap, rows = dict[int, bytes](), self.heap.copy(), deque[Row]()
-
-        def go_on(shard: int, place: int, page: Page) -> None:
-            if place < len(page.rows):
-                heapq.heappush(heap, (page.rows[place].key, shard, place, page))
-            elif page.after is not None:  # also if all rows of the page have expired
-                wanted[shard] = page.after
-
+    def next(self) -> _Merge:
+        """When all wanted pages have arrived: sort the rows that come before any page that is not read yet."""
+        held = self.held.copy()
         for shard in self.wanted:
-            go_on(shard, 0, self.arrived[shard])
-        while heap and not wanted and len(rows) < most:
-            _, shard, place, page = heapq.heappop(heap)
-            rows.append(page.rows[place])
-            go_on(shard, place + 1, page)
-        return _Merge(wanted, None if self.left is None else self.left - len(rows), heap, rows)
+            page, after = self.arrived[shard]
+            held[shard] = _Held(held[shard].rows + page if shard in held else page, after, len(page) // 2)
+        most = max(MERGE_ROWS // len(held), SHARD_ROWS)
+        ends = [some[most].key if len(some) > most else after for some, after, _ in held.values()]
+        end = min((key for key in ends if key is not None), default=None)
+        rows: list[Row] = []
+        rest: dict[int, _Held] = {}
+        for shard, (some, after, low) in held.items():
+            count = len(some) if end is None else bisect_left(some, end, key=_KEY)
+            rows += some[:count]
+            if count < len(some) or after is not None:
+                rest[shard] = _Held(some[count:] if count else some, after, low)
+        rows.sort(key=_KEY)
+        left = None if self.left is None else max(self.left - len(rows), 0)
+        return _Merge(_wanted(rest, end, left), left, rest, deque(rows[: self.left]))
+
+
+def _wanted(held: dict[int, _Held], end: bytes | None, left: int | None) -> dict[int, bytes]:
+    """The pages to read when all rows before `end` are merged. If a shard needs one, those that soon will get theirs too,
+    unless the limit is near. So a peer makes one page while the client decodes another."""
+    needed = {shard: after for shard, (_, after, _) in held.items() if after is not None and after == end}
+    if not needed or (left is not None and left <= sum(len(one.rows) for one in held.values())):
+        return needed
+    return {shard: after for shard, (rows, after, low) in held.items() if after is not None and len(rows) <= low}
 
 
 class Scan:
@@ -132,13 +157,13 @@ class Scan:
         number, merge = max(self._merges.copy().items())
         if merge.rows:
             self._rows = merge.rows
-        elif merge.left == 0 or not (merge.wanted or merge.heap):
+        elif merge.left == 0 or not (merge.wanted or merge.held):
             raise StopAsyncIteration
         elif missing := {shard: start for shard, start in merge.wanted.items() if shard not in merge.arrived}:
             if not await self._read_in_caller(merge, missing):
                 await client._run(partial(self._read_in_loop, merge, missing))
         else:
-            self._merges.setdefault(number + 1, merge.next(self._most_rows(merge)))
+            self._merges.setdefault(number + 1, merge.next())
             self._merges.pop(number, None)
 
     async def _read_in_caller(self, merge: _Merge, wanted: dict[int, bytes]) -> bool:

@@ -55,6 +55,7 @@ from shardkv.protocol import (
     prefixes,
     split_epoch,
 )
+from shardkv.put_batches import decode_puts
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, dumps, dumps_numbers
 from shardkv.raftlog.machine import Alarm, AppliedAt, SessionRefusal, mypyc_attr
@@ -552,7 +553,7 @@ class VersionedMachine:
             command: Command | CodecError
             shard = 0
             try:
-                command = decode_command(data)
+                command = decode_puts(data) or decode_command(data)
                 if type(command) is Put:
                     shard = shard_of(command.key, self.shard_count(txn))
                 elif isinstance(command, Transact):

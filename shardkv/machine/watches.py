@@ -31,7 +31,7 @@ class RecentKeys:
     """The numbers and keys of the last changes in one incarnation of a shard. One thread may add while another one
     reads."""
 
-    __slots__ = ("_begin", "_changes", "add", "scope")
+    __slots__ = ("_begin", "_changes", "add", "add_all", "scope")
 
     def __init__(self, scope: bytes, begin: int) -> None:
         """`begin` is the number of the last change before."""
@@ -39,6 +39,7 @@ class RecentKeys:
         self._begin = begin
         self._changes: deque[tuple[int, bytes]] = deque(maxlen=RECENT_KEYS)
         self.add = self._changes.append
+        self.add_all = self._changes.extend
 
     @property
     def last(self) -> int:
