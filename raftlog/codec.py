@@ -78,15 +78,6 @@ def _no_tag(*found: Any) -> Any:
 _NO_TAGS = dict.fromkeys((*range(64), 100, 256, 258, 260, 261, 1004, 43000, 55799), _no_tag)
 """The tags that cbor2 would decode by itself. All others go to `tag_hook`."""
 
-_LIMITS: dict[str, Any] = {
-    "tag_hook": _no_tag,
-    "semantic_decoders": _NO_TAGS,
-    "max_depth": MAX_DEPTH,
-    "allow_indefinite": False,
-    "allow_duplicate_keys": False,
-    "strict_hashable_types": True,
-}
-
 
 def dumps(value: Any) -> bytes:
     """Encode a value. Equal values of arrays, 64-bit integers, bytes, str, bool and None give equal bytes."""
@@ -95,7 +86,7 @@ def dumps(value: Any) -> bytes:
 
 def dumps_plain(value: Any) -> bytes:
     """The same as `dumps`, for a program's own thread. For each list, cbor2 calls Python code and ignores its exceptions,
-    so a Ctrl-C that comes then would be lost."""
+    so a Ctrl-C that comes then would be lost. For many short lists, such as the rows of a page, this is also faster."""
     if type(value) is not list:
         return dumps(value)
     parts: list[bytes] = []
@@ -201,7 +192,16 @@ def loads(data: bytes, items_max: int | None = None) -> Any:
         find_end(data, 0, items_max)
     file = BytesIO(data)
     try:
-        value = cbor2.CBORDecoder(file, **_LIMITS).decode()
+        value = cbor2.CBORDecoder(
+            file,
+            tag_hook=_no_tag,
+            semantic_decoders=_NO_TAGS,
+            read_size=len(data) or 1,  # in small pieces, a long value takes four times as long
+            max_depth=MAX_DEPTH,
+            allow_indefinite=False,
+            allow_duplicate_keys=False,
+            strict_hashable_types=True,
+        ).decode()
     except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError) as error:
         raise CodecError(f"not CBOR: {error!s:.200}") from error
     if file.tell() != len(data):

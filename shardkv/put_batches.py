@@ -1,10 +1,12 @@
-"""A batch of puts: a transaction without checks that only stores values which do not expire. `put_many` sends these.
+"""A batch of puts, as `put_many` sends it: a transaction without checks that only stores values.
 
 **The rule**: the bytes and the commands are those of `shardkv.protocol`, in a quarter of the time. Anything else is left to
 that module, and so is every error.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
 
 from shardkv.protocol import MAX_KEY_BYTES, MAX_STEPS, STEPS, SetStep, Tag, Transact
 from shardkv.raftlog.codec import dumps, head, read_head
@@ -16,27 +18,21 @@ _NEXT = _NO_TTL + _STEP
 _END = _NO_TTL + _NO_OTHERWISE
 
 
-def encode_puts(command: Transact) -> bytes | None:
-    """The same as `encode_command`. None if it is not a batch."""
-    if command.checks or command.otherwise or not command.steps:
-        return None
-    parts = [_BEGIN, head(4, len(command.steps)), _STEP]
+def encode_puts(keys: Sequence[bytes], values: Mapping[bytes, bytes], ttl_ms: int | None) -> bytes:
+    """The same as `encode_command` with a `SetStep` for each of the keys."""
+    parts, ttl = [_BEGIN, head(4, len(keys))], dumps(ttl_ms)
     heads: dict[int, bytes] = {}
-    for step in command.steps:
-        if type(step) is not SetStep:
-            return None
-        key, value, ttl_ms = step
-        if ttl_ms is not None or type(key) is not bytes or type(value) is not bytes:
-            return None
+    for key in keys:
+        value = values[key]
         key_head = heads.get(len(key)) or heads.setdefault(len(key), head(2, len(key)))
         value_head = heads.get(len(value)) or heads.setdefault(len(value), head(2, len(value)))
-        parts += key_head, key, value_head, value, _NEXT
-    parts[-1] = _END
+        parts += _STEP, key_head, key, value_head, value, ttl
+    parts.append(_NO_OTHERWISE)
     return b"".join(parts)
 
 
 def decode_puts(data: bytes) -> Transact | None:
-    """The same as `decode_command`. None if it is not a valid batch, or has a value of 64 KiB or more."""
+    """The same as `decode_command`. None if it is not a valid batch, or has a value that expires or has 64 KiB."""
     if not data.startswith(_BEGIN) or not data.endswith(_END):
         return None
     major, count, at = read_head(data, len(_BEGIN))

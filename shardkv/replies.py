@@ -26,7 +26,6 @@ from shardkv.protocol import (
     Command,
     GetStep,
     Method,
-    SetStep,
     Step,
     Summary,
     Transact,
@@ -316,6 +315,14 @@ def outcome_of(command: Transact, reply: Reply) -> TxnOutcome:
     return _outcome(command, reply.fields[0])
 
 
+def versions_of(count: int, reply: Reply) -> list[int]:
+    """The OK reply to a transaction of `count` `SetStep`s without checks."""
+    held, *versions = array(reply.fields[0], count + 1)
+    if held is not True or set(map(type, versions)) != {int}:
+        raise CodecError(f"not the versions of {count} keys: {shown(reply.fields[0])}")
+    return versions
+
+
 def _outcome(command: Transact, value: Any) -> TxnOutcome:
     items = array(value)
     held = _flag(items[0] if items else None, "whether the checks held")
@@ -324,8 +331,6 @@ def _outcome(command: Transact, value: Any) -> TxnOutcome:
     steps = command.steps if held else command.otherwise
     if len(items) != len(steps) + 1:
         raise CodecError(f"{len(items) - 1} results for {len(steps)} steps")
-    if set(map(type, steps)) == {SetStep} and set(map(type, items[1:])) == {int}:  # a batch of `put_many`
-        return TxnOutcome(held, items[1:])
     return TxnOutcome(held, [_result(step, items[at]) for at, step in enumerate(steps, 1)])
 
 

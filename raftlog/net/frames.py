@@ -9,7 +9,7 @@ each other that they have no version in common.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any, NamedTuple
@@ -354,7 +354,7 @@ def decode_messages(body: bytes) -> list[Message]:
 
 def encode_request(call: int, method: int, args: list[Any]) -> bytes:
     """One request. Raises `CodecError` for what CBOR can't hold or a frame can't."""
-    return _checked([call, method, args], dumps_plain)
+    return _checked([call, method, args])
 
 
 def encode_reply(call: int, body: Any) -> bytes:
@@ -370,9 +370,9 @@ def encode_reply(call: int, body: Any) -> bytes:
     return _checked([call, body])
 
 
-def _checked(row: list[Any], encode: Callable[[list[Any]], bytes] = dumps) -> bytes:
+def _checked(row: list[Any]) -> bytes:
     try:
-        encoded = encode(row)
+        encoded = dumps_plain(row)
     except (cbor2.CBOREncodeError, TypeError, ValueError, RecursionError) as error:
         raise CodecError(f"not CBOR: {error}") from error
     return _fitting(encoded)

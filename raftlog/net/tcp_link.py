@@ -69,16 +69,17 @@ def tune(stream: trio.SocketStream, silence_s: float) -> None:
             stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
-async def receive(stream: Stream) -> bytes:
+async def receive(stream: Stream, missing: int = 0) -> bytes:
     """As `stream.receive_some`, for a server. Trio tries to read before it waits. But after a message, the next one has
-    seldom come yet, and the vain attempt costs more than the read."""
+    seldom come yet, and the vain attempt costs more than the read. If more than `RECEIVE_BYTES` of a frame are `missing`,
+    they may come at once."""
     if isinstance(stream, TlsStream):
         return await stream.receive_some(RECEIVE_BYTES)
     handle = stream.socket.fileno()
     while True:
         await trio.lowlevel.wait_readable(handle)
         try:
-            return os.read(handle, RECEIVE_BYTES)
+            return os.read(handle, missing if missing > RECEIVE_BYTES else RECEIVE_BYTES)
         except BlockingIOError:
             pass
         except OSError as error:

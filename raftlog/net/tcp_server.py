@@ -803,7 +803,7 @@ class TcpServer:
         assert self._envelopes is not None
         checked: object = None
         arrivals, alive_at = Arrivals(), -math.inf
-        while data := await receive(stream):
+        while data := await receive(stream, deframer.missing):
             try:
                 batch = [Envelope(hello.sender, self._me, m) for b in deframer.feed(data) for m in decode_messages(b)]
             except CodecError as error:

@@ -33,7 +33,8 @@ from shardkv.client.session import encoded, get_result, read_result
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
 from shardkv.protocol import Code, KeyCommand, Method, Put, SetStep, Transact
-from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of
+from shardkv.put_batches import encode_puts
+from shardkv.replies import Reply, Versioned, gets_of, number_of, versions_of
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -72,9 +73,7 @@ class Sender(Protocol):
 
     async def _read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Reply: ...
 
-    def _write(self, command: KeyCommand, deadline_s: Any) -> Awaitable[int]: ...
-
-    async def _transact(self, command: Transact, deadline_s: Any) -> TxnOutcome: ...
+    async def _send(self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None) -> T: ...
 
 
 # --- the calls -------------------------------------------------------------------------------------------------------
@@ -136,9 +135,9 @@ async def put_many(
 
 def _raise_failure(found: Mapping[K, int | KvError]) -> None:
     """`Unavailable` and `Refused` say that nothing was written, so they are raised only if that is true of all keys."""
-    failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
-    if not failed:
+    if set(map(type, found.values())) <= {int}:
         return
+    failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
     key, error = next(iter(failed.items()))
     written, unknown = len(found) - len(failed), sum(isinstance(one, Maybe) for one in failed.values())
     if not written and not unknown:
@@ -158,6 +157,8 @@ class _Batch(NamedTuple):
     keys: list[bytes]
     moved: bool = False
     request: Request[Any] | None = None
+    size: int = 0
+    """For `InFlightBytes`, if it is known already."""
 
 
 class _Silence:
@@ -354,43 +355,40 @@ class _Puts(_Batches[int]):
         return [batch for turn in turns for batch in turn if batch is not None]
 
     def _of_shard(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
-        first, most = 0, min(PUT_KEYS, self._batch_keys)
+        most, least = min(PUT_KEYS, self._batch_keys), self._key_bytes
+        lengths = [*map(len, map(self.values.__getitem__, keys))]
+        before = [0, *accumulate(map(add, map(len, keys), lengths))]
+        first = 0
         while first < len(keys):
-            some = keys[first : first + most]
-            ends = [*accumulate(map(add, map(len, some), self._lengths(some)))]
-            count = bisect_right(ends, PUT_BYTES) or 1
-            yield _Batch(shard, some[:count])
-            first += count
-
-    def _lengths(self, keys: list[bytes]) -> Iterator[int]:
-        return map(len, map(self.values.__getitem__, keys))
+            fitting = bisect_right(before, before[first] + PUT_BYTES, first) - 1
+            end = max(min(fitting, first + most), first + 1)
+            size = sum([length if length > least else least for length in lengths[first:end]])
+            yield _Batch(shard, keys[first:end], size=size)
+            first = end
 
     def _size(self, batch: _Batch) -> int:
-        least = self._key_bytes
-        return sum([size if size > least else least for size in self._lengths(batch.keys)])
+        return batch.size or sum([max(len(self.values[key]), self._key_bytes) for key in batch.keys])
 
     def _is_small(self, batch: _Batch) -> bool:
-        return sum(self._lengths(batch.keys)) < REQUEST_BYTES
+        return sum([len(self.values[key]) for key in batch.keys]) < REQUEST_BYTES
 
-    def _command(self, batch: _Batch) -> Put | Transact:
-        keys, values, ttl_ms = batch.keys, self.values, self.ttl_ms
-        if len(keys) == 1 and ttl_ms is None:
-            return Put(keys[0], values[keys[0]])
-        # `tuple.__new__` takes half the time of the constructor.
-        return Transact((), tuple([tuple.__new__(SetStep, (key, values[key], ttl_ms)) for key in keys]))
+    def _write(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
+        """The first arguments of `Client._send`. That looks only at the type and the shard of the command, so the first step
+        stands for all."""
+        value = self.values[keys[0]]
+        if len(keys) == 1 and self.ttl_ms is None:
+            put = Put(keys[0], value)
+            return put, encoded(put), lambda reply: [number_of(reply)]
+        command = Transact((), (SetStep(keys[0], value, self.ttl_ms),))
+        return command, encode_puts(keys, self.values, self.ttl_ms), partial(versions_of, len(keys))
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
-        command = self._command(batch)
-        decode: Callable[[Reply], Any] = number_of if isinstance(command, Put) else partial(outcome_of, command)
-        return WriteRequest(first, command, encoded(command), decode, self._limit)
+        return WriteRequest(first, *self._write(batch.keys), self._limit)
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
-        command, request, client = self._command(batch), batch.request, self._client
-        if isinstance(command, Put):
-            self._found[command.key] = await (request.go_on() if request else client._write(command, self._limit))
-        else:
-            done = await (request.go_on() if request else client._transact(command, self._limit))
-            self._found.update(zip(batch.keys, map(as_number, done.results), strict=True))
+        request = batch.request
+        versions = await (request.go_on() if request else self._client._send(*self._write(batch.keys), self._limit))
+        self._found.update(zip(batch.keys, versions, strict=True))
         return []
 
 
@@ -412,7 +410,7 @@ class _Gets(_Batches[Versioned | None]):
         return ReadRequest(first, Method.GET_MANY, [batch.keys], batch.shard, self._limit)
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
-        shard, keys, moved, request = batch
+        shard, keys, moved, request, _ = batch
         in_flight = self._client._in_flight[self._owner(shard)]
         if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
             found = get_result(await request.go_on()) if request else await self._client._get(keys[0], self._limit)

@@ -41,7 +41,6 @@ from shardkv.protocol import (
     Transact,
     encode_command,
 )
-from shardkv.put_batches import encode_puts
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import Reply, Versioned, decode_reply, has_values, number_of, ok_fields, reason_of, versioned_of
 
@@ -228,9 +227,7 @@ def encoded(command: KeyCommand) -> bytes:
     """The command as it is sent. Raises `Refused` if it is too large for any server."""
     if isinstance(command, Transact):
         check_steps(command)
-        data = encode_puts(command) or encode_command(command)
-    else:
-        data = encode_command(command)
+    data = encode_command(command)
     if len(data) > COMMAND_BYTES_MAX:
         raise Refused(f"a transaction of {len(data)} bytes; at most {COMMAND_BYTES_MAX}")
     return data
