@@ -12,12 +12,14 @@ kvsrv and kvraft; `shardkv.machine.group_machine` has the one for shard groups.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from hashlib import blake2b
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 from shardkv.config import shard_of
 from shardkv.machine import reasons, versioned
-from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, scope_of
+from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
     COMMANDS,
@@ -101,6 +103,13 @@ class _Place(NamedTuple):
     payload: bytes
     record: ShardRecord
     scope: bytes
+
+
+@lru_cache(maxsize=4)
+def _absent(shards: int) -> tuple[bytes, list[int]]:
+    """What `state_hash` takes for these shards if all are absent, and where the part of each begins."""
+    parts = [dumps([shard, int(State.ABSENT), 0, None, []]) for shard in range(shards)]
+    return b"".join(parts), [0, *accumulate(map(len, parts))]
 
 
 def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
@@ -359,8 +368,10 @@ class VersionedMachine:
         here: incarnations and unfinished copies are left out."""
         shards = self.shard_count(txn)
         digest = blake2b(dumps([shards]), digest_size=16)
-        for shard in range(shards):
-            record = self.record(txn, shard)
+        (absent, begins), hashed = _absent(shards), 0
+        for shard in self._held(txn):
+            digest.update(absent[begins[hashed] : begins[shard]])
+            record, hashed = self.record(txn, shard), shard + 1
             items: list[Any] = [shard, int(record.state), record.num, record.gid, list(record.addresses)]
             if record.state in _DESCRIBED:
                 found = sessions.counters(txn, scope_of(shard, record))
@@ -403,7 +414,7 @@ class VersionedMachine:
                 case Method.IDENTITY:
                     return [int(Code.OK), self.identity(txn)]
                 case Method.STATUS:
-                    return [int(Code.OK), [list(row) for row in self.shard_table(txn)]]
+                    return [int(Code.OK), [list(row) for row in self.shard_table(txn, held=bool(args and args[0]))]]
                 case _:
                     return error(Code.BAD_REQUEST, f"method {method!r:.60} does not read")
         except CodecError as problem:
@@ -500,16 +511,16 @@ class VersionedMachine:
         now_ms = now_ms and now_ms + record.ahead_ms
         return versioned.scan(txn, scope_of(shard, record), start, stop, limit, max_bytes, record.time_ms, now_ms)
 
-    def shard_table(self, txn: ReadTxn) -> list[ShardStatus]:
-        """The state of every shard, in order."""
+    def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
+        """The state of every shard, in order. With `held`, absent shards are left out, but for the last shard."""
         table = []
-        for shard in range(self.shard_count(txn)):
+        for shard in self._held(txn) if held else list(range(self.shard_count(txn))):
             record = self.record(txn, shard)
             # Each peer removes the rows of a dead incarnation in its own time, so they are not counted.
             live = record.state in _DESCRIBED
             found = sessions.counters(txn, scope_of(shard, record)) if live else sessions.Counters()
-            held = (record.rows, record.size, found.sessions, found.tick)
-            table.append(ShardStatus(shard, record.state.name.lower(), record.num, record.gid, *held))
+            has = (record.rows, record.size, found.sessions, found.tick)
+            table.append(ShardStatus(shard, record.state.name.lower(), record.num, record.gid, *has))
         return table
 
     # --- records -----------------------------------------------------------------------------------------------------
@@ -521,6 +532,11 @@ class VersionedMachine:
     def records(self, txn: ReadTxn, shards: slice) -> list[ShardRecord]:
         """The records of some shards."""
         return [self.record(txn, shard) for shard in range(self.shard_count(txn))[shards]]
+
+    def _held(self, txn: ReadTxn) -> list[int]:
+        """The shards that have a record, and the last shard, in order. All others are absent."""
+        last = self.shard_count(txn) - 1
+        return [*(shard for shard in recorded(txn) if shard < last), last]
 
     def _place(self, txn: ReadTxn, shard: int) -> _Place:
         payload = txn.get(SHARDS, u16(shard))

@@ -97,7 +97,7 @@ class HostedMachine(VersionedMachine):
         """Refuse reads: a read must be a command, too."""
         return error(Code.BAD_REQUEST, "a machine of one's own has commands only")
 
-    def shard_table(self, txn: ReadTxn) -> list[ShardStatus]:
+    def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
         """Return an empty list: there are no shards."""
         return []
 
