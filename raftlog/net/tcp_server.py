@@ -802,8 +802,8 @@ class TcpServer:
     async def _from_peer(self, stream: Stream, deframer: Deframer, hello: Hello) -> None:
         assert self._envelopes is not None
         checked: object = None
-        arrivals, alive_at = Arrivals(), -math.inf
-        while data := await receive(stream, deframer.missing):
+        arrivals, alive_at, in_a_frame = Arrivals(), -math.inf, False
+        while data := await receive(stream, deframer.missing if in_a_frame else 0):
             try:
                 batch = [Envelope(hello.sender, self._me, m) for b in deframer.feed(data) for m in decode_messages(b)]
             except CodecError as error:

@@ -31,8 +31,7 @@ class _Clock(trio.abc.Clock):
     def start_clock(self) -> None:
         """It runs already."""
 
-    def current_time(self) -> float:
-        return now()
+    current_time = staticmethod(now)  # a put reads it five times
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         return deadline - now()

@@ -214,7 +214,14 @@ MACHINES = (
     Mutant(
         "half-a-transaction",
         "only the first step of a transaction is written",
-        (Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),),
+        (
+            Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),
+            Edit(
+                "shardkv.machine.versioned",
+                "        txn.put(ROWS, name, new)\n        contents.count(key, old, new)\n",
+                "        if not versions:\n            txn.put(ROWS, name, new)\n            contents.count(key, old, new)\n",
+            ),
+        ),
     ),
     Mutant(
         "a-lock-held-twice",

@@ -33,6 +33,7 @@ from shardkv.replies import (
     page_of,
     reads_of,
     statuses_of,
+    versions_of,
 )
 
 CONFIG = ShardConfig.initial(1).to_json()
@@ -43,11 +44,19 @@ def ok(*fields: Any) -> Reply:
     return Reply(Code.OK, fields)
 
 
+def test_a_batch_of_puts_has_a_version_for_each_key() -> None:
+    assert versions_of(2, ok([True, 1, 7])) == [1, 7]
+    for results in ([True, 1], [True, 1, 2, 3], [False, 1, 2], [1, 1, 2], [True, 1, True], [True, 1, None], None):
+        with pytest.raises(CodecError):
+            versions_of(2, ok(results))
+
+
 def test_a_page_leaves_out_expired_keys_but_continues_after_them() -> None:
     rows = [[b"k", b"v", 1], [b"old", None, 0]]
     assert page_of(ok(rows, True)) == Page([Row(b"k", b"v", 1)], b"old\0")
     assert page_of(ok(rows, False)).after is None
-    for row in ([b"k", b"v", 0], [b"k", b"v"], ["k", b"v", 1]):
+    too_large = [bytes(401), b"v", 1], [b"k", bytes((1 << 20) + 1), 1], [b"k", b"v", 1 << 64]
+    for row in ([b"k", b"v", 0], [b"k", b"v"], ["k", b"v", 1], [b"k", "v", 1], [b"k", b"v", True], b"kv1", *too_large):
         with pytest.raises(CodecError):
             page_of(ok([row], False))
     with pytest.raises(CodecError, match="without rows"):

@@ -1,7 +1,6 @@
 """The first attempt of a call is made where the caller is. Whatever happens to it, the outcome is the same everywhere."""
 
 import asyncio
-import heapq
 import select
 import sys
 import threading
@@ -11,14 +10,13 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 import trio
 
 import shardkv
 from shardkv import txn
-from shardkv.client import drivers, group_caller
+from shardkv.client import drivers, group_caller, scan
 from shardkv.client.api import find_token
 from shardkv.client.in_flight import InFlightBytes
 from shardkv.client.router import Router
@@ -519,30 +517,30 @@ def test_ctrl_c_while_a_frame_is_half_sent_ends_only_that_call(cluster, monkeypa
         assert kv.put("k", b"whole") == 2 and kv.opened()._session.of(0).open == {}
 
 
-@pytest.mark.parametrize("name", ["heappop", "heappush"])
+@pytest.mark.parametrize("name", ["bisect_left", "_wanted"])
 def test_a_scan_that_ctrl_c_has_interrupted_in_its_merge_goes_on_whole(name, monkeypatch):
-    def interrupt(*args):
-        found = real(*args)
-        if next(calls) in (1, 9):
+    def interrupt(*args, **more):
+        found = real(*args, **more)
+        if next(calls) in (1, 3):
             raise KeyboardInterrupt
         return found
 
     cluster, keys, real, calls = (
         Faulty(shards=3),
         [b"%02d" % number for number in range(30)],
-        getattr(heapq, name),
+        getattr(scan, name),
         count(),
     )
     try:
         with shardkv.connect_sync(cluster.address) as kv:
             kv.put_many(dict.fromkeys(keys, b""))
-            monkeypatch.setattr("shardkv.client.scan.heapq", SimpleNamespace(**{**vars(heapq), name: interrupt}))
+            monkeypatch.setattr(scan, name, interrupt)
             rows, found = kv.scan(limit=25), []
             rows._scan._page_rows = 4
             for _ in range(3):
                 with suppress(KeyboardInterrupt):
                     found.extend(row.key for row in rows)
-            assert found == keys[:25]
+            assert found == keys[:25] and next(calls) > 3
     finally:
         cluster.end()
 

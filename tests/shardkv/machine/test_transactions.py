@@ -18,6 +18,7 @@ from shardkv.protocol import (
     AppendStep,
     Check,
     Code,
+    Command,
     Delete,
     DeleteStep,
     Expire,
@@ -28,6 +29,7 @@ from shardkv.protocol import (
     Keep,
     Method,
     Put,
+    RaiseFloor,
     SetStep,
     Step,
     Transact,
@@ -340,3 +342,29 @@ def test_a_small_transaction_does_no_huge_work() -> None:
     for number in range(5):
         b.do(Put(b"%d" % number, bytes(MAX_VALUE_BYTES)))
     assert do(b, *(ExpireStep(b"%d" % number, 1000) for number in range(5))) == Code.TOO_LARGE
+
+
+FEW_KEYS = st.sampled_from([b"a", b"b", b"c", b"d"])
+PUTS = st.lists(st.builds(SetStep, FEW_KEYS, st.binary(max_size=3), st.none()), min_size=1, max_size=3)
+OTHERS = st.one_of(
+    st.builds(Delete, FEW_KEYS, st.none()),
+    st.builds(RaiseFloor, st.integers(1, 20), st.none()),
+    FEW_KEYS.map(lambda key: Transact((), (SetStep(key, b"short", 15),))),
+)
+LARGE = [[SetStep(b"%d" % number, bytes(MAX_VALUE_BYTES))] for number in range(5)]
+
+
+@settings(max_examples=150, deadline=None)
+@given(st.lists(PUTS | OTHERS, max_size=10))
+@example([*LARGE, *([SetStep(b"%d" % number, b"") for number in range(count)] for count in (5, 4))])
+def test_steps_that_only_store_do_the_same_with_and_without_a_check(script: list[list[SetStep] | Command]) -> None:
+    """Without a check they take a shorter way."""
+    short, long = box(), box()
+    for one in script:
+        if isinstance(one, list):
+            assert short.do(Transact((), tuple(one))) == long.do(Transact((Check(b"missing", 0),), tuple(one)))
+        else:
+            assert short.do(one) == long.do(one)
+        assert short.hash == long.hash and short.rows() == long.rows()
+        assert short.read(Method.WATCH, 0, b"", False, 0) == long.read(Method.WATCH, 0, b"", False, 0)
+        short.time_ms = long.time_ms = long.time_ms + 10
