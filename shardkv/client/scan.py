@@ -160,7 +160,8 @@ class Scan:
         elif merge.left == 0 or not (merge.wanted or merge.held):
             raise StopAsyncIteration
         elif missing := {shard: start for shard, start in merge.wanted.items() if shard not in merge.arrived}:
-            if not await self._read_in_caller(merge, missing):
+            # The loop decodes each page when it comes. For several full ones, that saves more than the way there costs.
+            if (merge.held and len(missing) > 1) or not await self._read_in_caller(merge, missing):
                 await client._run(partial(self._read_in_loop, merge, missing))
         else:
             self._merges.setdefault(number + 1, merge.next())

@@ -75,4 +75,4 @@ def test_shards_that_are_nearly_used_up_are_read_together() -> None:
 def test_near_its_limit_a_scan_reads_only_the_pages_that_it_needs() -> None:
     shards = in_turns()
     trio.run(shards.scan, 38)
-    assert [shard for _, shard, _ in shards.asked] == [0, 1, 2, 3, 0]
+    assert shards.asked[4:] == [(37, 0, b"036\0")]
