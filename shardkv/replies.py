@@ -18,7 +18,9 @@ from shardkv.config import MAX_GID, MAX_NUM
 from shardkv.protocol import (
     COMMANDS,
     ERROR_FIELDS,
+    MAX_KEY_BYTES,
     MAX_REASON_CHARS,
+    MAX_VALUE_BYTES,
     STEPS,
     Code,
     Command,
@@ -258,9 +260,17 @@ def page_of(reply: Reply) -> Page:
     rows: list[Row] = []
     after: bytes | None = None
     for row in array(listed):
-        after, value, version = _row(row)
-        if value is not None:
-            rows.append(Row(after, value, version))
+        after, value, version = row if type(row) is list and len(row) == 3 else _row(row)
+        if (
+            type(after) is type(value) is bytes
+            and type(version) is int
+            and len(after) <= MAX_KEY_BYTES
+            and len(value) <= MAX_VALUE_BYTES
+            and 0 < version <= _NUMBER_MAX
+        ):
+            rows.append(tuple.__new__(Row, row))  # in half the time of the constructor
+        else:
+            _row(row)  # raises, unless the key has expired
     if not _flag(more, "whether more rows follow"):
         return Page(rows, None)
     if after is None:
@@ -303,6 +313,14 @@ StepResult = KeyRead | TxnOutcome | bool | int | None
 def outcome_of(command: Transact, reply: Reply) -> TxnOutcome:
     """The OK reply to a transaction."""
     return _outcome(command, reply.fields[0])
+
+
+def versions_of(count: int, reply: Reply) -> list[int]:
+    """The OK reply to a transaction of `count` `SetStep`s without checks."""
+    held, *versions = array(reply.fields[0], count + 1)
+    if held is not True or set(map(type, versions)) != {int}:
+        raise CodecError(f"not the versions of {count} keys: {shown(reply.fields[0])}")
+    return versions
 
 
 def _outcome(command: Transact, value: Any) -> TxnOutcome:
@@ -383,7 +401,10 @@ def has_values(reply: Reply) -> bool:
 
 
 def _has_bytes(result: Any) -> bool:
-    return any(map(_has_bytes, result)) if type(result) is list else type(result) is bytes
+    if type(result) is not list:
+        return type(result) is bytes
+    kinds = set(map(type, result))
+    return bytes in kinds or (list in kinds and any(map(_has_bytes, result)))
 
 
 # --- shards -----------------------------------------------------------------------------------------------------------

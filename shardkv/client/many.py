@@ -15,10 +15,12 @@ first attempts itself (`first_attempt`).
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import zip_longest
+from itertools import accumulate, zip_longest
+from operator import add
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
@@ -31,7 +33,8 @@ from shardkv.client.session import encoded, get_result, read_result
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
 from shardkv.protocol import Code, KeyCommand, Method, Put, SetStep, Transact
-from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of
+from shardkv.put_batches import encode_puts
+from shardkv.replies import Reply, Versioned, gets_of, number_of, versions_of
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -70,9 +73,7 @@ class Sender(Protocol):
 
     async def _read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Reply: ...
 
-    def _write(self, command: KeyCommand, deadline_s: Any) -> Awaitable[int]: ...
-
-    async def _transact(self, command: Transact, deadline_s: Any) -> TxnOutcome: ...
+    async def _send(self, command: KeyCommand, data: bytes, decode: Callable[[Reply], T], limit: float | None) -> T: ...
 
 
 # --- the calls -------------------------------------------------------------------------------------------------------
@@ -84,29 +85,49 @@ async def get_many(client: Sender, keys: Mapping[K, bytes], limit: float | None)
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
 
+class Puts(NamedTuple, Generic[K]):
+    """The keys as the caller has spelled them, their bytes, and their values. With an object for each put, the garbage
+    collector would take longer than the call."""
+
+    keys: Sequence[K]
+    raw: Sequence[bytes]
+    values: Sequence[bytes]
+
+    def only(self, places: Sequence[int]) -> Puts[K]:
+        """Some of them."""
+        return Puts(
+            [self.keys[at] for at in places], [self.raw[at] for at in places], [self.values[at] for at in places]
+        )
+
+
 async def put_many(
-    client: Sender, steps: Mapping[K, SetStep], limit: float | None, *, check: bool
+    client: Sender, puts: Puts[K], ttl_ms: int | None, limit: float | None, *, check: bool
 ) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
-    puts = _Puts(client, limit, client._writing(limit))
-    found: dict[K, Any] = dict.fromkeys(steps)
+    batches = _Puts(client, limit, client._writing(limit))
+    found: dict[K, Any] = {}
     while True:  # also without keys: a closed client must raise
-        puts.steps, later = {}, {}
-        for key, step in steps.items():
-            if step.key in puts.steps:
-                later[key] = step
-            else:
-                puts.steps[step.key] = step
-        versions = await puts.run(list(puts.steps))
-        found.update({key: versions[step.key] for key, step in steps.items()})
-        steps = {}
-        for key, step in later.items():
+        values, later = dict(zip(puts.raw, puts.values, strict=True)), []
+        if len(values) < len(puts.raw):
+            values = {}
+            for at, raw in enumerate(puts.raw):
+                if raw in values:
+                    later.append(at)
+                else:
+                    values[raw] = puts.values[at]
+        batches.values, batches.ttl_ms = values, ttl_ms
+        versions = await batches.run(list(values))
+        found.update(zip(puts.keys, map(versions.__getitem__, puts.raw), strict=True))
+        again = []
+        for at in later:
+            key = puts.keys[at]
             if isinstance(found[key], Unavailable | Maybe):  # the first put might take effect after this one
                 found[key] = Unavailable(f"{NOT_SENT}: {found[key]}")
             else:
-                steps[key] = step
-        if not steps:
+                again.append(at)
+        if not again:
             break
+        puts = puts.only(again)
     if check:
         _raise_failure(found)
     return found
@@ -114,9 +135,9 @@ async def put_many(
 
 def _raise_failure(found: Mapping[K, int | KvError]) -> None:
     """`Unavailable` and `Refused` say that nothing was written, so they are raised only if that is true of all keys."""
-    failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
-    if not failed:
+    if set(map(type, found.values())) <= {int}:
         return
+    failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
     key, error = next(iter(failed.items()))
     written, unknown = len(found) - len(failed), sum(isinstance(one, Maybe) for one in failed.values())
     if not written and not unknown:
@@ -136,6 +157,8 @@ class _Batch(NamedTuple):
     keys: list[bytes]
     moved: bool = False
     request: Request[Any] | None = None
+    size: int = 0
+    """For `InFlightBytes`, if it is known already."""
 
 
 class _Silence:
@@ -323,8 +346,8 @@ class _Batches(Generic[T]):
 class _Puts(_Batches[int]):
     """The batches of `put_many`."""
 
-    steps: dict[bytes, SetStep]
-    """By key."""
+    values: dict[bytes, bytes]
+    ttl_ms: int | None
 
     def _divide(self, by_shard: Mapping[int, list[bytes]]) -> list[_Batch]:
         """The shards take turns, so that one that is moving does not take all places."""
@@ -332,38 +355,40 @@ class _Puts(_Batches[int]):
         return [batch for turn in turns for batch in turn if batch is not None]
 
     def _of_shard(self, shard: int, keys: list[bytes]) -> Iterator[_Batch]:
-        first, size, most = 0, 0, min(PUT_KEYS, self._batch_keys)
-        for number, key in enumerate(keys):
-            more = len(key) + len(self.steps[key].value)
-            if number > first and (number - first == most or size + more > PUT_BYTES):
-                yield _Batch(shard, keys[first:number])
-                first, size = number, 0
-            size += more
-        yield _Batch(shard, keys[first:])
+        most, least = min(PUT_KEYS, self._batch_keys), self._key_bytes
+        lengths = [*map(len, map(self.values.__getitem__, keys))]
+        before = [0, *accumulate(map(add, map(len, keys), lengths))]
+        first = 0
+        while first < len(keys):
+            fitting = bisect_right(before, before[first] + PUT_BYTES, first) - 1
+            end = max(min(fitting, first + most), first + 1)
+            size = sum([length if length > least else least for length in lengths[first:end]])
+            yield _Batch(shard, keys[first:end], size=size)
+            first = end
 
     def _size(self, batch: _Batch) -> int:
-        return sum([max(len(self.steps[key].value), self._key_bytes) for key in batch.keys])
+        return batch.size or sum([max(len(self.values[key]), self._key_bytes) for key in batch.keys])
 
     def _is_small(self, batch: _Batch) -> bool:
-        return sum([len(self.steps[key].value) for key in batch.keys]) < REQUEST_BYTES
+        return sum([len(self.values[key]) for key in batch.keys]) < REQUEST_BYTES
 
-    def _command(self, batch: _Batch) -> Put | Transact:
-        steps = tuple([self.steps[key] for key in batch.keys])
-        key, value, ttl_ms = steps[0]
-        return Put(key, value) if len(steps) == 1 and ttl_ms is None else Transact((), steps)
+    def _write(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
+        """The first arguments of `Client._send`. That looks only at the type and the shard of the command, so the first step
+        stands for all."""
+        value = self.values[keys[0]]
+        if len(keys) == 1 and self.ttl_ms is None:
+            put = Put(keys[0], value)
+            return put, encoded(put), lambda reply: [number_of(reply)]
+        command = Transact((), (SetStep(keys[0], value, self.ttl_ms),))
+        return command, encode_puts(keys, self.values, self.ttl_ms), partial(versions_of, len(keys))
 
     def _request(self, first: FirstAttempts, batch: _Batch) -> Request[Any]:
-        command = self._command(batch)
-        decode: Callable[[Reply], Any] = number_of if isinstance(command, Put) else partial(outcome_of, command)
-        return WriteRequest(first, command, encoded(command), decode, self._limit)
+        return WriteRequest(first, *self._write(batch.keys), self._limit)
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
-        command, request, client = self._command(batch), batch.request, self._client
-        if isinstance(command, Put):
-            self._found[command.key] = await (request.go_on() if request else client._write(command, self._limit))
-        else:
-            done = await (request.go_on() if request else client._transact(command, self._limit))
-            self._found.update(zip(batch.keys, map(as_number, done.results), strict=True))
+        request = batch.request
+        versions = await (request.go_on() if request else self._client._send(*self._write(batch.keys), self._limit))
+        self._found.update(zip(batch.keys, versions, strict=True))
         return []
 
 
@@ -385,7 +410,7 @@ class _Gets(_Batches[Versioned | None]):
         return ReadRequest(first, Method.GET_MANY, [batch.keys], batch.shard, self._limit)
 
     async def _send(self, batch: _Batch) -> list[_Batch]:
-        shard, keys, moved, request = batch
+        shard, keys, moved, request, _ = batch
         in_flight = self._client._in_flight[self._owner(shard)]
         if moved or len(keys) == 1:  # unlike GET_MANY, a GET follows a shard that moves, and waits for it
             found = get_result(await request.go_on()) if request else await self._client._get(keys[0], self._limit)
