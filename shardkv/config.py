@@ -76,8 +76,16 @@ def all_in_shard(keys: Collection[bytes], shard: int, shards: int) -> bool:
 # --- configurations --------------------------------------------------------------------------------------------------
 
 
+class _Indexed:
+    """Room for an index, which is no field of the dataclass."""
+
+    __slots__ = ("_owned",)
+    _owned: dict[int, tuple[int, ...]]
+    """The shards of each group, after the first `shards_of`."""
+
+
 @dataclass(frozen=True, slots=True)
-class ShardConfig:
+class ShardConfig(_Indexed):
     """One configuration, immutable and hashable.
 
     `shards[s]` is the group that owns shard s, 0 for nobody. `groups` has the names of each group's servers. Raises
@@ -87,8 +95,6 @@ class ShardConfig:
     num: int
     shards: tuple[int, ...]
     groups: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
-    _owned: dict[int, tuple[int, ...]] = field(default_factory=dict, init=False, repr=False, compare=False)
-    """The shards of each group, after the first `shards_of`."""
 
     def __post_init__(self) -> None:
         if type(self.num) is not int or not 0 <= self.num <= MAX_NUM:
@@ -166,8 +172,8 @@ class ShardConfig:
 
     def shards_of(self, gid: int) -> tuple[int, ...]:
         """The shards that `gid` owns, in order."""
-        if not self._owned:
-            self._owned.update({owner: tuple(its) for owner, its in _by_owner(self.shards).items()})
+        if not hasattr(self, "_owned"):
+            object.__setattr__(self, "_owned", {owner: tuple(its) for owner, its in _by_owner(self.shards).items()})
         return self._owned.get(gid, ())
 
     def is_member(self, gid: int) -> bool:

@@ -3,6 +3,8 @@
 import json
 from binascii import crc_hqx
 from collections import Counter
+from copy import copy
+from dataclasses import fields
 
 import pytest
 from hypothesis import given
@@ -251,3 +253,10 @@ def least_moves(before: ShardConfig, after: ShardConfig) -> int:
         kept += min(count, share + (1 if larger > 0 else 0))
         larger -= 1
     return len(after.shards) - kept
+
+
+def test_a_configuration_is_its_three_fields() -> None:
+    config = ShardConfig.initial().join({1: ["a"]})
+    owned = config.shards_of(1)
+    again = ShardConfig(**{one.name: getattr(config, one.name) for one in fields(config)})
+    assert again == config and again.shards_of(1) == copy(config).shards_of(1) == owned
