@@ -69,7 +69,7 @@ FLUSH = durable_step("flush", "applied effects")
 
 EVERY = 256
 """The distance between two positions at which peers compare their states, in entries."""
-BACKGROUND_ROWS = 256
+BACKGROUND_ROWS = 1024
 """The most rows that one step of the machine's background work changes."""
 
 BAD_ENTRY = dumps([255, "undecodable entry"])
@@ -356,8 +356,8 @@ class Backlog:
 
 COMPACT = durable_step("compact", "old entries are removed from the log")
 
-BACKGROUND_S = 0.01
-"""The pause between two steps of the machine's background work."""
+BACKGROUND_S = 0.05
+"""The pause between two steps of the machine's background work. Each step is a synced commit."""
 
 
 class _KeptRange(NamedTuple):

@@ -78,10 +78,6 @@ FORMAT = 1
 RESTARTS_MAX = 1000
 """How often the copy of a shard may start again within one change."""
 
-REST_STEPS = 1000
-"""After a freeze, `background` leaves out up to so many steps: about ten seconds. Clients wait for the shard that moves, and
-the garbage of the last change would take the processor and the disk from it."""
-
 _FORMAT_KEY = b"format"
 _EPOCH_KEY = b"epoch"
 _IDENTITY_KEY = b"identity"
@@ -112,7 +108,6 @@ class GroupMachine(VersionedMachine):
             raise ValueError(f"{shards} shards; there must be 1..{MAX_SHARDS}")
         self._shards = shards
         self._checked = False
-        self._rest_steps = 0
 
     def shard_count(self, txn: ReadTxn) -> int:
         """The number of shards. Raises `FormatMismatch` if the disk has another number, or a newer format."""
@@ -216,7 +211,6 @@ class GroupMachine(VersionedMachine):
                         state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
                     )
                     self.put_record(txn, shard, record)
-                    self._rest_steps = REST_STEPS
                 elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
                     record = _as_of(record, now_ms)
                 return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
@@ -228,8 +222,9 @@ class GroupMachine(VersionedMachine):
                     if action is Action.AGAIN
                     else self._install(txn, shard, record, command.summary, now_ms)
                 )
-            case DeleteShard() | Revoke() | Keep():
-                self._rest_steps = 0
+            case DeleteShard() | Revoke():
+                return [int(Code.OK)]
+            case Keep():
                 if action is Action.KEEP:
                     self._keep(txn, shard, record, command.num)
                 return [int(Code.OK)]
@@ -323,9 +318,6 @@ class GroupMachine(VersionedMachine):
         first = txn.last(GARBAGE)
         if first is None:
             return False
-        if self._rest_steps:
-            self._rest_steps -= 1
-            return True
         scope = first[0]
         removed = txn.delete_range(versioned.ROWS, scope, prefix_stop(scope), limit=budget)
         if removed < budget:

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.config import MAX_NUM, ShardConfig, shard_of
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import REST_STEPS, RESTARTS_MAX, GroupMachine, stored_shards
+from shardkv.machine.group_machine import RESTARTS_MAX, GroupMachine, stored_shards
 from shardkv.machine.shards import State
 from shardkv.protocol import (
     EMPTY_SUMMARY,
@@ -408,21 +408,6 @@ def test_retired_rows_are_removed_in_steps_and_are_no_part_of_the_state() -> Non
     assert steps >= 5
     assert a.rows() == 11  # the counters of the other shards
     assert not a.background(8)
-
-
-@pytest.mark.parametrize("end", [None, Keep(SHARD + 1, 3), DeleteShard(SHARD + 1, 3)])
-def test_old_rows_wait_while_another_shard_moves_but_not_for_ever(end: Keep | DeleteShard | None) -> None:
-    a = filled()
-    move(a, group(owns=False), SHARD, 2)
-    rows = a.rows()
-    for _ in range(REST_STEPS if end is None else 3):
-        assert a.do(Freeze(SHARD + 1, 3, 7, ()))[0] == Code.OK  # a repeated freeze does not make the rest longer
-        assert a.background(1)
-    assert a.rows() == rows
-    if end is not None:
-        assert a.do(end) == [Code.OK]
-    assert a.background(8)
-    assert a.rows() < rows
 
 
 def test_a_shard_comes_back_while_its_old_rows_are_still_there() -> None:
