@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, IntEnum, auto
-from operator import call
+from operator import call, lt
 from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
@@ -734,7 +734,7 @@ def moves_shards(data: bytes) -> bool:
 def grows(data: bytes) -> bool:
     """Whether an encoded command needs room on the disk. It is decoded only if that depends on its fields."""
     if not data.startswith(_MAY_GROW):
-        return not split_epoch(data)[1].startswith(_NEVER_GROW)
+        return not split_epoch(data[:_HEAD_BYTES])[1].startswith(_NEVER_GROW)
     try:
         command = decode_command(data)
     except CodecError:
@@ -747,6 +747,8 @@ def grows(data: bytes) -> bool:
 MAX_EPOCH = _INT64_MAX
 _IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
 _FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
+_HEAD_BYTES = 32
+"""Enough for an epoch, an identity and the tag of a command. To look at more would copy the entries of a chunk."""
 _PUT = prefixes(lambda kind: kind.cls is Put)[0]
 
 
@@ -775,7 +777,7 @@ def split_epoch(data: bytes) -> tuple[int, bytes]:
 
 def meant_for(data: bytes) -> int | None:
     """The identity that a command names, if it does."""
-    return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data)[1])[0]
+    return _opened(_FOR_GROUP, _opened(_IN_EPOCH, data[:_HEAD_BYTES])[1])[0]
 
 
 def encode_command(command: Command) -> bytes:
@@ -879,15 +881,21 @@ def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
     return dumps([item for entry in entries for item in entry]) if entries else b""
 
 
-def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
-    """Decode the entries of a chunk. Raises `CodecError`, also if the positions do not ascend."""
+def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
+    """The positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
     items = array(loads_stored(data)) if data else []
-    if len(items) % 2 or any(type(item) is not bytes for item in items):
+    if len(items) % 2 or set(map(type, items)) - {bytes}:
         raise CodecError("a chunk must be an array of positions and payloads")
     positions = items[::2]
-    if any(not before < after for before, after in zip([b"", *positions], positions, strict=False)):
+    if not all(map(lt, [b"", *positions], positions)):
         raise CodecError("the positions of a chunk do not ascend")
-    return list(zip(positions, items[1::2], strict=True))
+    return positions, items[1::2]
+
+
+def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
+    """The inverse of `encode_entries`. Raises as `split_entries`."""
+    positions, payloads = split_entries(data)
+    return list(zip(positions, payloads, strict=True))
 
 
 # --- replies ---------------------------------------------------------------------------------------------------------

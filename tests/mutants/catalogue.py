@@ -214,7 +214,14 @@ MACHINES = (
     Mutant(
         "half-a-transaction",
         "only the first step of a transaction is written",
-        (Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),),
+        (
+            Edit("shardkv.machine.versioned", "    work.commit(steps)", "    work.commit(steps[:1])"),
+            Edit(
+                "shardkv.machine.versioned",
+                "        txn.put(ROWS, name, new)\n        contents.count(key, old, new)\n",
+                "        if not versions:\n            txn.put(ROWS, name, new)\n            contents.count(key, old, new)\n",
+            ),
+        ),
     ),
     Mutant(
         "a-lock-held-twice",
@@ -292,14 +299,7 @@ MACHINES = (
     Mutant(
         "no-expiry-after-a-move",
         "a moved shard does not know when its keys expire",
-        (
-            Edit(
-                "shardkv.machine.group_machine",
-                "                contents.replace(txn, name, None, payload)",
-                "                txn.put(versioned.ROWS, contents.scope + name, payload)\n"
-                "                contents.count(name, None, payload)",
-            ),
-        ),
+        (Edit("shardkv.machine.pages", "    for key, payload in rows.expiring():\n", "    for key, payload in ():\n"),),
     ),
     Mutant(
         "change-numbers-stay-behind",
