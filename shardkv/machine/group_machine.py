@@ -21,7 +21,6 @@ in use or in `garbage`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Any
 
@@ -43,7 +42,6 @@ from shardkv.machine.shards import (
     scope_of,
 )
 from shardkv.protocol import (
-    MAX_COPY_ROWS,
     MAX_EPOCH,
     Code,
     DeleteShard,
@@ -57,7 +55,6 @@ from shardkv.protocol import (
     bad_request,
     checked_identity,
     checked_int,
-    encode_entries,
     error,
     first_count,
     pack_summary,
@@ -80,7 +77,6 @@ RESTARTS_MAX = 1000
 _FORMAT_KEY = b"format"
 _EPOCH_KEY = b"epoch"
 _IDENTITY_KEY = b"identity"
-_ENTRY_OVERHEAD_BYTES = 16
 
 _EVENTS: dict[type, Event] = {
     Freeze: Event.FREEZE,
@@ -381,28 +377,3 @@ def summary_of(txn: ReadTxn, shard: int, record: ShardRecord) -> Summary:
         last,
         record.floor,
     )
-
-
-def page_reply(summary: Summary, entries: Iterable[tuple[bytes, bytes]], after: bytes, max_bytes: int) -> list[Any]:
-    """The OK reply to READ_SHARD, with as many of the entries as fit. They follow position `after`."""
-    page: list[tuple[bytes, bytes]] = []
-    size = 0
-    for position, payload in entries:
-        size += len(position) + len(payload) + _ENTRY_OVERHEAD_BYTES
-        if page and (size > max_bytes or len(page) >= MAX_COPY_ROWS):
-            break
-        page.append((position, payload))
-    last = page[-1][0] if page else after
-    return [int(Code.OK), pack_summary(summary), encode_entries(page), last, last < summary.last]
-
-
-def entries_after(txn: ReadTxn, scope: bytes, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The (position, payload) entries after position `after`, in order."""
-    if after[:1] <= ROW:
-        start = scope + after[1:] + b"\0" if after else scope
-        for key, payload in versioned.rows_from(txn, scope, start, prefix_stop(scope)):
-            yield ROW + key, payload
-    client = after[1:] if after[:1] == SESSION else None
-    if after[:1] <= SESSION:
-        for name, payload in sessions.export_sessions(txn, scope, client):
-            yield SESSION + name, payload

@@ -12,18 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Any
 
 import trio
 
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import entries_after, page_reply
 from shardkv.machine.kv_machine import VersionedMachine, wrong_group
+from shardkv.machine.pages import ROW, read_page
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.peer.calls import Call
 from shardkv.protocol import (
-    EMPTY_SUMMARY,
     Code,
     Method,
     bad_request,
@@ -47,10 +45,8 @@ VIEWS_MAX = 16
 
 def rows_page(view: ReadTxn, scope: bytes, after: bytes, max_bytes: int) -> list[Any]:
     """[entries, last position, more]: the rows of a scope after a position, as a move sends them. No sessions."""
-    key = versioned.last_key(view, scope)
-    last = b"" if key is None else b"\0" + key
-    rows = takewhile(lambda entry: entry[0] <= last, entries_after(view, scope, after))
-    return page_reply(EMPTY_SUMMARY._replace(last=last), rows, after, max_bytes)[2:]
+    entries, last = read_page(view, scope, after, max_bytes, with_sessions=False)
+    return [entries, last or after, bool(entries) and last != ROW + (versioned.last_key(view, scope) or b"")]
 
 
 @dataclass(slots=True)

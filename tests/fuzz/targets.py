@@ -76,6 +76,7 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.backup import file as backup
 from shardkv.tools.backup import frames as file_frames
+from shardkv.tools.backup.source import checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.checker.history import BadHistory, Op, to_line
 from shardkv.tools.checker.history_file import read_any
@@ -291,7 +292,10 @@ def _backup(data: bytes) -> None:
     file.seek(0)
     with closing(Spool(backup.BackupReader(file, "it"), 3, lambda: AT.time_ms)) as keys:
         for shard in range(keys.shards):
-            summary, rows = keys.summary(shard), list(keys.rows(shard, b""))
+            summary, rows = (
+                keys.summary(shard),
+                [row for rows in checked_rows(keys, shard, 3) for row in zip(*rows, strict=True)],
+            )
             assert summary.rows == len(rows)
             assert all(is_row(row, MAX_VALUE_BYTES) for _, row in rows), "a group would refuse this row"
             decode_command(encode_command(Install(shard, 1, summary)))

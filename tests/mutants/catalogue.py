@@ -292,9 +292,7 @@ MACHINES = (
     Mutant(
         "no-expiry-after-a-move",
         "a moved shard does not know when its keys expire",
-        (
-            Edit("shardkv.machine.pages", "    for key, payload in rows.expiring():\n", "    for key, payload in ():\n"),
-        ),
+        (Edit("shardkv.machine.pages", "    for key, payload in rows.expiring():\n", "    for key, payload in ():\n"),),
     ),
     Mutant(
         "change-numbers-stay-behind",

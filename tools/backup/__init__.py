@@ -6,6 +6,7 @@ floor     the floor of versions after a restore
 frames    the frames of backups and exports
 file      the file of a backup: its writer and its reader
 take      write a cluster or a folder to a backup
-spool     the keys of a backup, sorted into any number of shards
+spool     the keys of a backup, in any number of shards
+sorter    pages of rows, sorted into shards in a temporary file
 source    shards from an old copy, which a `Mover` reads as if a group had frozen them
 """

@@ -18,15 +18,15 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from shardkv.config import MAX_NUM, MAX_SHARDS, shard_of
-from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, decode_row, is_row, row_hash
+from shardkv.config import MAX_NUM, MAX_SHARDS
+from shardkv.machine.pages import ROW, Rows, checked_page
+from shardkv.machine.versioned import HASH_MODULUS, decode_row
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.protocol import MAX_KEY_BYTES, MAX_VALUE_BYTES, checked_int, decode_entries
+from shardkv.protocol import checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, shown
 from shardkv.store.directory import sync_directory
 from shardkv.store.records import u16
-from shardkv.tools.backup.frames import FrameReader, FrameWriter, begins_with, too_new
-from shardkv.tools.backup.source import ROW
+from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
 from shardkv.tools.failure import UNREACHABLE, USAGE, fail
 
 MAGIC = b"SKVBAK\r\n"
@@ -37,6 +37,7 @@ WITH_GAPS = 2
 PARTIAL = ".partial"
 
 _NUMBER_MAX = (1 << 63) - 1
+_WRITE_BACK_BYTES = 4 << 20
 
 Progress = Callable[[str, int], None]
 """Is told a step, such as "reading", and how many more bytes it has done."""
@@ -129,13 +130,56 @@ class BackupWriter(FrameWriter):
         if entries:
             self._frame(b"P", entries)
 
-    def end(self) -> None:
-        """Write the trailer."""
-        self._frame(b"Z", dumps([self._sha.digest()]))
+    def end(self) -> bytes:
+        """Write the trailer. Returns its SHA-256, the `digest` of the backup."""
+        digest = self._sha.digest()
+        self._frame(b"Z", dumps([digest]))
+        return digest
 
 
-CheckedRow = tuple[bytes, bytes, int]
-"""A key, its stored row, and their `row_hash`."""
+class CheckingWriter(BackupWriter):
+    """Checks the rows as a reader does, before it writes them. Raises `BadFile`."""
+
+    def __init__(self, stream: IO[bytes], header: Header) -> None:
+        super().__init__(stream, header)
+        self._shards = header.shards
+        self._count: _Count | None = None
+
+    @contextmanager
+    def _checking(self) -> Iterator[_Count]:
+        assert self._count is not None, "no shard has begun"
+        try:
+            yield self._count
+        except CodecError as error:
+            raise BadFile(f"there is no backup, because its keys are damaged: {error}") from error
+
+    def begin(self, head: ShardHead) -> None:
+        """See `BackupWriter`."""
+        if self._count is not None and head.shard != self._shard:
+            with self._checking() as count:
+                count.check_all()
+        self._count = _Count(head, self._shards)
+        super().begin(head)
+
+    def page(self, entries: bytes) -> None:
+        """See `BackupWriter`."""
+        with self._checking() as count:
+            count.checked(entries)
+        super().page(entries)
+
+    def end(self) -> bytes:
+        """See `BackupWriter`."""
+        with self._checking() as count:
+            count.check_all()
+        return super().end()
+
+
+class HashedPage(NamedTuple):
+    """A page of rows: as it is encoded, decoded, and the `row_hash` of each row."""
+
+    entries: bytes
+    rows: Rows
+    hashes: list[int]
 
 
 class BackupReader(FrameReader):
@@ -145,6 +189,8 @@ class BackupReader(FrameReader):
     def __init__(self, stream: IO[bytes], name: str, progress: Progress = quiet) -> None:
         super().__init__(stream, name, MAGIC, "a backup")
         self._progress = progress
+        self._at = 0
+        """The offset of the last frame that was read."""
         try:
             self.header = self._unpack(array(loads_stored(self._header())))
         except CodecError as error:
@@ -171,32 +217,46 @@ class BackupReader(FrameReader):
             frozenset(checked_int(shard, 0, shards - 1, "a shard") for (shard,) in struct.iter_unpack(">H", gaps)),
         )
 
-    def pages(self) -> Iterator[tuple[ShardHead, list[CheckedRow]]]:
+    def pages(self) -> Iterator[tuple[ShardHead, HashedPage]]:
         """The rows of all shards, some at a time. The first page of each shard is empty."""
-        keys = changes = 0
-        at = self._offset
+        count = None
         try:
-            kind, body = self._frame()
+            for head, entries in self._bodies():
+                if count is None or count.head is not head:
+                    if count is not None:
+                        count.check_all()
+                    count = _Count(head, self.header.shards)
+                yield head, count.checked(entries)
+            assert count is not None, "a backup has a shard"
+            count.check_all()
+        except CodecError as error:
+            raise self._bad(str(error), self._at) from error
+
+    def _bodies(self) -> Iterator[tuple[ShardHead, bytes]]:
+        """As `pages`, but not decoded. Everything else is checked."""
+        keys = changes = 0
+        try:
+            kind, body = self._next()
             for shard in range(self.header.shards):
                 if kind != b"S" or (head := checked_head(loads_stored(body))).shard != shard:
                     raise CodecError(f"shard {shard} must begin here")
-                yield head, []
-                count = _Count(head, self.header.shards)
-                while True:
-                    at = self._offset
-                    kind, body = self._frame()
-                    if kind != b"P":
-                        break
-                    yield head, count.checked(body)
+                yield head, b""
+                kind, body = self._next()
+                while kind == b"P":
+                    yield head, body
                     self._progress("checking", len(body))
-                count.check_all()
+                    kind, body = self._next()
                 keys, changes = keys + head.rows, max(changes, head.changes)
             if kind != b"Z" or loads_stored(body) != [self._before.digest()]:
                 raise CodecError("the trailer must follow the last shard, and have the SHA-256 of the file")
         except CodecError as error:
-            raise self._bad(str(error), at) from error
+            raise self._bad(str(error), self._at) from error
         self._end()
         self.totals = Totals(self.header, keys, self._offset, changes, self._before.digest())
+
+    def _next(self) -> tuple[bytes, bytes]:
+        self._at = self._offset
+        return self._frame()
 
     def verify(self) -> Totals:
         """Read and check all of it."""
@@ -204,37 +264,40 @@ class BackupReader(FrameReader):
             pass
         return self.totals
 
+    def compare(self, digest: bytes) -> Totals:
+        """As `verify`, for the file of a `CheckingWriter`. If it has that writer's `digest`, its rows are checked already."""
+        for _ in self._bodies():
+            pass
+        if self.totals.digest != digest:
+            raise self._bad("the file has other bytes than were written", self._at)
+        return self.totals
+
 
 class _Count:
     """Compares the rows of a shard with its head. Raises `CodecError`."""
 
     def __init__(self, head: ShardHead, shards: int) -> None:
-        self._head = head
+        self.head = head
         self._shards = shards
         self._rows = self._size = self._hash = 0
         self._last = b""
 
-    def checked(self, body: bytes) -> list[CheckedRow]:
-        rows = []
-        shard, shards = self._head.shard, self._shards
-        for position, row in decode_entries(body):
-            key = position[1:]
-            if position[:1] != ROW or position <= self._last or len(key) > MAX_KEY_BYTES:
-                raise CodecError(f"a key of shard {shard} does not follow the one before")
-            if shard_of(key, shards) != shard or not is_row(row, MAX_VALUE_BYTES):
-                raise CodecError(f"not a row of shard {shard}")
-            if row[0] & 0x80 and self._head.on_wall(decode_row(b"", key, row).expires_ms) > _NUMBER_MAX:
-                raise CodecError(f"a key of shard {shard} expires at a time that no clock can show")
-            digest = row_hash(key, row)
-            self._last = position
-            self._size += len(key) + len(row) - VERSION_BYTES
-            self._hash += digest
-            rows.append((key, row, digest))
-        self._rows += len(rows)
-        return rows
+    def checked(self, entries: bytes) -> HashedPage:
+        head = self.head
+        rows, sessions, last = checked_page(entries, b"", head.shard, self._shards)
+        if sessions or (rows.keys and ROW + rows.keys[0] <= self._last):
+            raise CodecError(f"a key of shard {head.shard} does not follow the one before")
+        if any(head.on_wall(decode_row(b"", key, row).expires_ms) > _NUMBER_MAX for key, row in rows.expiring()):
+            raise CodecError(f"a key of shard {head.shard} expires at a time that no clock can show")
+        hashes = rows.hashes()
+        self._last = last or self._last
+        self._rows += len(hashes)
+        self._size += rows.size()
+        self._hash += sum(hashes)
+        return HashedPage(entries, rows, hashes)
 
     def check_all(self) -> None:
-        head = self._head
+        head = self.head
         digest = (self._hash % HASH_MODULUS).to_bytes(16, "big")
         if (self._rows, self._size, digest) != (head.rows, head.size, head.hash):
             raise CodecError(
@@ -257,14 +320,27 @@ def open_backup(file: Path, progress: Progress = quiet) -> Iterator[BackupReader
         yield BackupReader(stream, str(file), progress)
 
 
+def _drop_from_cache(descriptor: int) -> None:
+    """Of what is not on the disk yet, this only starts the writing."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 class _NamedFile(io.FileIO):
-    """A write that fails says to which file."""
+    """A write that fails says to which file. The disk works beside the writer, so the sync at the end has little to do."""
+
+    _cached_bytes = 0
 
     def write(self, data: Any, /) -> int:
         try:
-            return super().write(data)
+            size = super().write(data)
+            self._cached_bytes += size
+            if self._cached_bytes >= _WRITE_BACK_BYTES:
+                self._cached_bytes = 0
+                _drop_from_cache(self.fileno())
         except OSError as error:
             raise OSError(error.errno, error.strerror, self.name) from error
+        return size
 
 
 class NewBackup:
@@ -315,14 +391,13 @@ class NewBackup:
                 fail(f"another command is writing {self._file}", UNREACHABLE)
             left.unlink()
 
-    def finish(self, progress: Progress = quiet) -> Totals:
-        """Give the file its name. Raises `BadFile` if it does not read back right."""
+    def finish(self, digest: bytes, progress: Progress = quiet) -> Totals:
+        """Give the file its name. `digest` is from its `CheckingWriter`. Raises `BadFile` if it does not read back right."""
         self.stream.flush()
         os.fsync(self.stream.fileno())
-        if hasattr(os, "posix_fadvise"):  # read it from the disk, not from the cache
-            os.posix_fadvise(self.stream.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        _drop_from_cache(self.stream.fileno())  # read it from the disk
         self.stream.seek(0)
-        totals = BackupReader(self.stream, f"what was written for {self._file}", progress).verify()
+        totals = BackupReader(self.stream, f"what was written for {self._file}", progress).compare(digest)
         if not self._is_ours():
             fail(f"{self._partial} was removed while it was written", UNREACHABLE)
         try:

@@ -4,23 +4,25 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
 from shardkv.embedded import STAMP, STATE, is_store
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
+from shardkv.machine.pages import Rows, store_rows
 from shardkv.machine.versioned import Contents
 from shardkv.peer.replica import wall_ms
 from shardkv.raftlog import features
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import mark_level
 from shardkv.store.directory import locked_directory, make_directory, sync_directory
 from shardkv.store.engine import CannotOpen, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import check_stamp, read_stamp
 from shardkv.tools.backup.file import NewBackup, Progress, Totals, quiet
-from shardkv.tools.backup.source import OldShards
+from shardkv.tools.backup.source import OldShards, checked_rows
 from shardkv.tools.backup.take import write_folder
 
 UNFINISHED = "state.restoring"
@@ -40,8 +42,8 @@ def back_up_folder(folder: Path, file: Path, progress: Progress = quiet) -> Tota
     with NewBackup(file) as new:
         with closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()))) as engine, engine.read() as view:
             check_stamp(STAMP, read_stamp(view, str(state)), str(state))
-            write_folder(view, new.stream, wall_ms(), progress)
-        return new.finish(progress)
+            digest = write_folder(view, new.stream, wall_ms(), progress)
+        return new.finish(digest, progress)
 
 
 def must_be_empty(folder: Path) -> None:
@@ -79,24 +81,29 @@ def restore_folder(keys: OldShards, folder: Path, floor: int, progress: Progress
 def _fill(engine: LmdbEngine, keys: OldShards, floor: int, progress: Progress) -> None:
     machine, summary = KvMachine(), keys.summary(0)
     record = machine.missing()._replace(changes=floor, removed=floor, floor=floor, time_ms=summary.time_ms)
-    contents, rows = Contents(0, record), keys.rows(0, b"")
+    contents, pages = Contents(0, record), checked_rows(keys, 0, 1)
     more = True
-    while more:
-        before = contents.size
-        with engine.write() as txn:
-            more = _some(txn, contents, rows)
-            machine.put_record(txn, 0, contents.record())
-        progress("writing", contents.size - before)
+    with suppress(CodecError):  # then rows are missing
+        while more:
+            before = contents.size
+            with engine.write() as txn:
+                more = _some(txn, contents, pages)
+                machine.put_record(txn, 0, contents.record())
+            progress("writing", contents.size - before)
     if (contents.rows, contents.record().digest) != (summary.rows, summary.hash):
         raise CannotOpen("the keys have changed in their temporary file: run the command again")
 
 
-def _some(txn: WriteTxn, contents: Contents, rows: Iterator[tuple[bytes, bytes]]) -> bool:
+def _some(txn: WriteTxn, contents: Contents, pages: Iterator[Rows]) -> bool:
     """False if there are no more rows."""
     size = 0
-    for key, row in rows:
-        contents.replace(txn, key, None, row)
-        size += len(key) + len(row) + ROW_BYTES
+    for rows in pages:
+        store_rows(txn, contents.scope, rows)
+        count, added = len(rows.keys), rows.size()
+        contents.rows += count
+        contents.size += added
+        contents.hash += sum(rows.hashes())
+        size += added + count * ROW_BYTES
         if size >= BATCH_BYTES:
             return True
     return False

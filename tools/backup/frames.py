@@ -40,7 +40,8 @@ class FrameWriter:
         if len(body) > BODY_MAX_BYTES:
             raise CannotOpen(f"a record of {len(body)} bytes; the file holds records up to {BODY_MAX_BYTES}")
         head = _HEAD.pack(kind, len(body))
-        self._put(head + body + _crc(self._offset, head, body))
+        for part in (head, body, _crc(self._offset, head, body)):
+            self._put(part)
 
 
 class FrameReader:
@@ -73,15 +74,15 @@ class FrameReader:
         kind, length = _HEAD.unpack(head)
         if length > BODY_MAX_BYTES:
             raise self._bad(f"a frame of {length} bytes, at most {BODY_MAX_BYTES}: the file is damaged")
-        rest = self._stream.read(length + 4)
-        if len(rest) < length + 4:
+        body, crc = self._stream.read(length), self._stream.read(4)
+        if len(body) + len(crc) < length + 4:
             raise self._bad("the file is cut off inside a frame")
-        body = rest[:length]
-        if rest[length:] != _crc(self._offset, head, body):
+        if crc != _crc(self._offset, head, body):
             raise self._bad("the frame's checksum is wrong: the file is damaged")
         if kind == b"Z":
             self._before = self._sha.copy()
-        self._pass(head + rest)
+        for part in (head, body, crc):
+            self._pass(part)
         return kind, body
 
     def _header(self) -> bytes:

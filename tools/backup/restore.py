@@ -72,12 +72,15 @@ class Installer:
         except (ChangeOver, UnexpectedReply) as error:
             raise Refused(f"group {target.gid} is not new: {error}") from error
 
-    async def install_all(self, source: ShardGroup, targets: Mapping[int, ShardGroup]) -> None:
-        """All shards, some at a time. Raises as `install`."""
+    async def install_all(
+        self, source: ShardGroup, targets: Mapping[int, ShardGroup], tell: Callable[[str], None] = lambda line: None
+    ) -> None:
+        """All shards, some at a time. `tell` gets a line for each. Raises as `install`."""
         waiting = enumerate(self._config.shards)
 
         async def work() -> None:
             for shard, gid in waiting:
+                tell(f"copying shard {shard} to group {gid}")
                 await self.install(shard, source, targets[gid])
 
         try:

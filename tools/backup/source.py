@@ -20,15 +20,22 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import page_reply, summary_of
+from shardkv.machine.group_machine import summary_of
 from shardkv.machine.kv_machine import VersionedMachine
+from shardkv.machine.pages import ROW, Page, Rows, checked_page, read_page, shard_reply
 from shardkv.machine.shards import scope_of
-from shardkv.protocol import EMPTY_SUMMARY, Code, Freeze, Method, Summary, decode_command, pack_summary, with_floor
+from shardkv.protocol import (
+    EMPTY_SUMMARY,
+    MAX_PAGE_BYTES,
+    Code,
+    Freeze,
+    Method,
+    Summary,
+    decode_command,
+    pack_summary,
+    with_floor,
+)
 from shardkv.store.engine import ReadTxn
-from shardkv.store.records import prefix_stop
-
-ROW = b"\0"
-"""The position of a row is this and its key."""
 
 
 class OldShards(Protocol):
@@ -39,9 +46,17 @@ class OldShards(Protocol):
         0 if no key expires. The sessions in it do not count."""
         ...
 
-    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """(key, stored row) of all keys from `start` on, in order."""
+    def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
+        """The rows that follow position `after`: at least one if there is any, and no more than fit."""
         ...
+
+
+def checked_rows(keys: OldShards, shard: int, shards: int) -> Iterator[Rows]:
+    """All rows of a shard, one of `shards`, a page at a time. Raises `CodecError`."""
+    after = b""
+    while entries := keys.page(shard, after, MAX_PAGE_BYTES).entries:
+        rows, _, after = checked_page(entries, after, shard, shards)
+        yield rows
 
 
 class NoKeys:
@@ -51,9 +66,9 @@ class NoKeys:
         """See `OldShards`."""
         return EMPTY_SUMMARY
 
-    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """See `OldShards`."""
-        return iter(())
+        return Page(b"", b"")
 
 
 class StoredShards:
@@ -72,10 +87,10 @@ class StoredShards:
         time_ms = record.time_ms and max(record.time_ms, self._time_ms() + record.ahead_ms)
         return summary_of(self._view, shard, record)._replace(last=b"" if key is None else ROW + key, time_ms=time_ms)
 
-    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """See `OldShards`."""
         scope = scope_of(shard, self._machine.record(self._view, shard))
-        return versioned.rows_from(self._view, scope, scope + start, prefix_stop(scope))
+        return read_page(self._view, scope, after, max_bytes, with_sessions=False)
 
 
 class ShardSource:
@@ -104,10 +119,9 @@ class ShardSource:
         if method != Method.READ_SHARD:
             return [int(Code.OK), []]
         shard, _, after, max_bytes = args
-        rows = self._shards.rows(shard, after[1:] + b"\0" if after else b"")
-        reply = page_reply(self.summary(shard), ((ROW + key, row) for key, row in rows), after, max_bytes)
-        self._sent(len(reply[2]))
-        return reply
+        page = self._shards.page(shard, after, max_bytes)
+        self._sent(len(page.entries))
+        return shard_reply(self.summary(shard), page, after)
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
         """The summary for a FREEZE. The other commands for a source have nothing to do here."""

@@ -2,36 +2,39 @@
 
 A backup asks for one shard after another, and finds each as a client does. So a move cannot hide a shard or show it twice.
 The leader shows it as of one moment (`shardkv.peer.shard_views`). If that peer goes away, the shard begins again.
+While a peer reads a page, the one before is checked and written.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import IO, Any
 
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
 from shardkv.client.router import GroupFinder, Router
-from shardkv.errors import Refused, Unavailable
+from shardkv.errors import Refused, Unavailable, leaves
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.shards import scope_of
 from shardkv.methods import TICKET_BYTES
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.shard_views import rows_page
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
-from shardkv.store.engine import ReadTxn
-from shardkv.tools.backup.file import BackupWriter, Header, Progress, ShardHead, checked_head, quiet
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
 
 DEADLINE_S = 60.0
 """How long a shard may get no further."""
 PAGE_S = 2 * ATTEMPT_MAX_S
 """How long the peer that shows a shard may be silent. Then the shard begins again."""
 AGAIN_S = 0.1
+SEND_TURNS = 2
+"""After so many turns of the event loop, a request has left."""
 
 
 class ClusterBackup:
@@ -55,14 +58,16 @@ class ClusterBackup:
         self._furthest = 0
         """The most bytes of the present shard that one attempt has read."""
         self._why = ""
+        self._unwritten: list[ShardHead | bytes] = []
+        """At most one page, and the shards that have begun since."""
 
-    async def write(self, stream: IO[bytes], header: Header) -> None:
-        """Write the whole backup. Raises `Unavailable` if a shard gets no further until the deadline, `Refused`, and
-        `CodecError`."""
-        writer = BackupWriter(stream, header)
+    async def write(self, stream: IO[bytes], header: Header) -> bytes:
+        """Write the whole backup, and return its digest. Raises `Unavailable` if a shard gets no further until the deadline,
+        `Refused`, `CodecError`, and `BadFile` if the keys are damaged."""
+        writer = CheckingWriter(stream, header)
         for shard in range(header.shards):
             if shard in header.missing:
-                writer.begin(ShardHead(shard, 0, 0, bytes(16), 0, 0, 0))
+                self._unwritten.append(ShardHead(shard, 0, 0, bytes(16), 0, 0, 0))
                 continue
             finder = GroupFinder(self._router, shard)
             self._furthest = 0
@@ -75,9 +80,23 @@ class ClusterBackup:
                 way = f"; `--without {gid}` saves the other groups" if (gid := self._router.owner(shard)) else ""
                 raise Unavailable(f"there is no backup, because shard {shard} cannot be read: {why}{way}")
             self._why = ""
-        writer.end()
+        self._catch_up(writer)
+        return writer.end()
 
-    async def _shard(self, finder: GroupFinder, writer: BackupWriter) -> bool:
+    def _catch_up(self, writer: CheckingWriter) -> None:
+        parts, self._unwritten = self._unwritten, []
+        for part in parts:
+            if isinstance(part, ShardHead):
+                writer.begin(part)
+            else:
+                writer.page(part)
+
+    async def _catch_up_soon(self, writer: CheckingWriter) -> None:
+        for _ in range(SEND_TURNS):
+            await trio.lowlevel.checkpoint()
+        self._catch_up(writer)
+
+    async def _shard(self, finder: GroupFinder, writer: CheckingWriter) -> bool:
         """Write a shard from one view. False if it must begin again."""
         ticket = self._router.rng.randbytes(TICKET_BYTES)
         reply = await finder.read(Method.BACKUP_OPEN, [finder.shard, ticket], urgent=True)
@@ -87,16 +106,21 @@ class ClusterBackup:
         if reply.code is not Code.OK:
             raise _refusal(finder.shard, reply)
         index, *record = reply.fields
-        writer.begin(checked_head([finder.shard, *record, self._wall_ms()]))
+        self._unwritten.append(checked_head([finder.shard, *record, self._wall_ms()]))
         group = await finder.group()
         peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
-        ask = partial(self._page, peer, [ticket, index])
         page, size = ShardPage(b"", b"", more=True), 0
         while page.more:
-            if (found := await ask(page.last)) is None:
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._catch_up_soon, writer)
+                    found = await self._page(peer, [ticket, index], page.last)
+            except* (Refused, CodecError, StoreError, OSError) as errors:
+                raise leaves(errors)[0] from None
+            if found is None:
                 return False
             page = found
-            writer.page(page.entries)
+            self._unwritten.append(page.entries)
             size += len(page.entries)
             if size > self._furthest:
                 self._progress("reading", size - self._furthest)
@@ -134,11 +158,11 @@ def _refusal(shard: int, reply: Reply) -> Refused:
     return Refused(f"shard {shard} cannot be read: {reason_of(reply)}")
 
 
-def write_folder(view: ReadTxn, stream: IO[bytes], wall_ms: int, progress: Progress = quiet) -> None:
-    """Write the backup of a folder from a view of its database."""
+def write_folder(view: ReadTxn, stream: IO[bytes], wall_ms: int, progress: Progress = quiet) -> bytes:
+    """Write the backup of a folder from a view of its database, and return its digest. Raises `BadFile`."""
     machine = KvMachine()
     record = machine.record(view, 0)
-    writer = BackupWriter(stream, Header(b"", 1, 0, wall_ms))
+    writer = CheckingWriter(stream, Header(b"", 1, 0, wall_ms))
     time_ms = time_at_start(machine, view, wall_ms)
     writer.begin(ShardHead(0, record.rows, record.size, record.digest, record.changes, time_ms, wall_ms))
     after, more = b"", True
@@ -146,4 +170,4 @@ def write_folder(view: ReadTxn, stream: IO[bytes], wall_ms: int, progress: Progr
         entries, after, more = rows_page(view, scope_of(0, record), after, MAX_PAGE_BYTES)
         writer.page(entries)
         progress("reading", len(entries))
-    writer.end()
+    return writer.end()

@@ -243,8 +243,10 @@ def _into_cluster(
 ) -> tuple[Spool, int, list[str]]:
     """Returns the keys, the floor, and the lines about tokens and TLS."""
     from shardkv.tools.cluster.backups import Restore, restore_served
+    from shardkv.tools.cluster.fork_server import fork_server
     from shardkv.tools.cluster.local import Layout, LocalCluster
     from shardkv.tools.cluster.old_keys import access_lines
+    from shardkv.tools.cluster.processes import MODULES
     from shardkv.tools.cluster.settings import read_manifest
 
     shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
@@ -252,6 +254,8 @@ def _into_cluster(
     cluster, manifest, deadline_s = LocalCluster(folder, _tell), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_cluster(folder, manifest, options)
+    if manifest is None or manifest.local:
+        fork_server().load(*MODULES).close()  # the peers' program is loaded while the file is read
     with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
         source = Restore(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress

@@ -54,8 +54,9 @@ async def back_up(
         async with network(cluster, token) as rpc:
             header = await _header(rpc, controllers, deadline_s, without)
             router = make_client(rpc, controllers, SystemRandom())._router
-            await ClusterBackup(router, wall_ms, deadline_s=deadline_s, progress=progress).write(new.stream, header)
-        return new.finish(progress)
+            backup = ClusterBackup(router, wall_ms, deadline_s=deadline_s, progress=progress)
+            digest = await backup.write(new.stream, header)
+        return new.finish(digest, progress)
 
 
 async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float, without: Collection[int]) -> Header:

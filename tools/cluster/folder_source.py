@@ -2,7 +2,8 @@
 
 The folder plays the source of a change in which each shard moves to its first group (`shardkv.ctrler.moves`). It has
 the number of the first configuration. When the controllers make that configuration, they find its shards installed.
-So the keys keep their versions, their expiry and the numbers of their changes.
+So the keys keep their versions, their expiry and the numbers of their changes. They are sorted into the shards in a
+temporary file (`shardkv.tools.backup.sorter`).
 
 **The rule**: all this can be repeated until everything is copied, but only with the same keys. So `cluster.toml` has
 their hash until then."""
@@ -11,27 +12,27 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cached_property
+from contextlib import closing, contextmanager
 from pathlib import Path
 from random import SystemRandom
 
 from shardkv.client.group_caller import GroupCaller
-from shardkv.config import shard_of
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.pages import Page, checked_page, read_page
 from shardkv.machine.shards import scope_of
-from shardkv.machine.versioned import Contents, rows_from
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
-from shardkv.protocol import EMPTY_SUMMARY, Summary
+from shardkv.protocol import MAX_PAGE_BYTES, Summary
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.store.engine import ReadTxn
-from shardkv.store.records import prefix_stop
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.floor import number_for
 from shardkv.tools.backup.restore import Groups, Installer, first_config, publish
-from shardkv.tools.backup.source import ROW, ShardSource
+from shardkv.tools.backup.sorter import Sorter
+from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.cluster.old_keys import outside_controller
 from shardkv.tools.cluster.settings import Manifest
 
@@ -39,10 +40,10 @@ from shardkv.tools.cluster.settings import Manifest
 class FolderSource:
     """The keys of a folder, in the shards of a cluster: `OldShards` for a `ShardSource`."""
 
-    def __init__(self, view: ReadTxn, shards: int) -> None:
-        """`shards` is how many the cluster has."""
-        self.shards = shards
-        self._view = view
+    def __init__(self, view: ReadTxn, sorter: Sorter) -> None:
+        """`sorter` is empty, and has as many shards as the cluster. Raises `StoreError`."""
+        self.shards = sorter.shards
+        self._sorter = sorter
         machine = KvMachine()
         record = machine.record(view, 0)
         self.hash = machine.state_hash(view).hex()
@@ -50,33 +51,18 @@ class FolderSource:
             record = record._replace(time_ms=time_at_start(machine, view, time.time_ns() // 1_000_000))
         self._record = record
         self._opened = time.monotonic()
+        self._sort(view)
 
-    def _rows(self, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        scope = scope_of(0, self._record)
-        return rows_from(self._view, scope, scope + start, prefix_stop(scope))
-
-    @cached_property
-    def _summaries(self) -> list[Summary]:
-        empty = self._record._replace(rows=0, size=0, hash=0)
-        contents = [Contents(shard, empty) for shard in range(self.shards)]
-        last = [b""] * self.shards
-        for key, row in self._rows():
-            shard = shard_of(key, self.shards)
-            contents[shard].count(key, None, row)
-            last[shard] = ROW + key
-        return [
-            EMPTY_SUMMARY._replace(
-                rows=record.rows,
-                size=record.size,
-                hash=record.digest,
-                changes=record.changes,
-                removed=record.removed,
-                time_ms=record.time_ms,
-                floor=record.floor,
-                last=position,
-            )
-            for record, position in zip((one.record() for one in contents), last, strict=True)
-        ]
+    def _sort(self, view: ReadTxn) -> None:
+        scope, after = scope_of(0, self._record), b""
+        while entries := read_page(view, scope, after, MAX_PAGE_BYTES, with_sessions=False).entries:
+            try:
+                rows, _, after = checked_page(entries, after, 0, 1)
+            except CodecError as error:
+                raise StoreError(f"the folder's keys are damaged: {error}") from error
+            for shard, part in self._sorter.split(HashedPage(entries, rows, rows.hashes()), 0, 1):
+                self._sorter.add(shard, 0, part)
+        self._sorter.merge()
 
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
@@ -84,33 +70,35 @@ class FolderSource:
         """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
         fits its floor."""
         config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
-        installer = Installer(config, level)
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
-        for shard, gid in enumerate(config.shards):
-            tell(f"copying shard {shard} to group {gid}")
-            await installer.install(shard, ShardSource(self, None), targets[gid])
+        await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
         if self._record.floor:
             await publish(outside_controller(rpc, manifest), config, groups, wall_ms)
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
-        summary, since_ms = self._summaries[shard], int((time.monotonic() - self._opened) * 1000)
-        return summary._replace(time_ms=summary.time_ms and summary.time_ms + since_ms)
+        record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
+        return self._sorter.summary(shard)._replace(
+            changes=record.changes,
+            removed=record.removed,
+            time_ms=record.time_ms and record.time_ms + since_ms,
+            floor=record.floor,
+        )
 
-    def rows(self, shard: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """See `OldShards`."""
-        return ((key, row) for key, row in self._rows(start) if shard_of(key, self.shards) == shard)
+        return self._sorter.page(shard, after, max_bytes)
 
 
 @contextmanager
 def open_source(folder: Path, shards: int) -> Iterator[FolderSource]:
     """Open a folder for a cluster with so many shards. Nobody else can write to it meanwhile. Raises `Refused` if it
-    is no store, and `Unavailable` if it is in use."""
+    is no store, `Unavailable` if it is in use, and `StoreError`."""
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     engine = open_folder(folder)
     try:
-        with engine.read() as view:
-            yield FolderSource(view, shards)
+        with engine.read() as view, closing(Sorter(shards)) as sorter:
+            yield FolderSource(view, sorter)
     finally:
         engine.close()

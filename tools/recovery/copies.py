@@ -17,14 +17,15 @@ from typing import NamedTuple
 
 from shardkv.ctrler.rebuild import listed
 from shardkv.machine.shards import State, brought_by
-from shardkv.machine.versioned import HASH_MODULUS, row_hash
+from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.places import peer_name, split_name
 from shardkv.protocol import first_count
+from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_time
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup
-from shardkv.tools.backup.source import OldShards, StoredShards
+from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.failure import USAGE, fail
 from shardkv.tools.inspect.ask.beside import heading_of
@@ -90,15 +91,18 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
         f"writes that never reached {name}{when}",
         shards,
         max(max(record.num, number_in(record.changes)) for record in records.values()),
-        lambda wanted: _checked(keys, wanted, name),
+        lambda wanted: _checked(keys, wanted, len(records), name),
         gid,
         player.at,
     )
 
 
-def _checked(keys: StoredShards, shards: Iterable[int], name: str) -> StoredShards:
-    for shard in shards:
-        total = sum(row_hash(key, row) for key, row in keys.rows(shard, b"")) % HASH_MODULUS
+def _checked(keys: StoredShards, wanted: Iterable[int], shards: int, name: str) -> StoredShards:
+    for shard in wanted:
+        try:
+            total = sum(sum(rows.hashes()) for rows in checked_rows(keys, shard, shards)) % HASH_MODULUS
+        except CodecError as error:
+            raise StoreError(f"{name}: the keys of shard {shard} are damaged: {error}") from error
         if total.to_bytes(16, "big") != keys.summary(shard).hash:
             raise StoreError(f"{name}: the keys of shard {shard} do not have the hash that its record says")
     return keys

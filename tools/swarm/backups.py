@@ -95,10 +95,10 @@ class Backups:
         config = (await self._router.refresh()).current
         page_bytes = self._rng.choice((self._small_page, MAX_PAGE_BYTES))
         backup = ClusterBackup(self._router, self._wall_ms, deadline_s=deadline_s, page_bytes=page_bytes)
-        await backup.write(stream, Header(b"simulated", len(config.shards), config.num, self._wall_ms()))
         try:
+            await backup.write(stream, Header(b"simulated", len(config.shards), config.num, self._wall_ms()))
             pages = BackupReader(BytesIO(stream.getvalue()), "a backup").pages()
-            rows = {key: decode_row(b"", key, row) for _, page in pages for key, row, _ in page}
+            rows = {key: decode_row(b"", key, row) for _, page in pages for key, row in zip(*page.rows, strict=True)}
         except BadFile as error:
             raise BackupBroken(str(error)) from error
         self._taken.append(Taken(began, stream.getvalue(), rows))

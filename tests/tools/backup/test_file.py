@@ -14,8 +14,9 @@ from shardkv.raftlog.codec import STORED_ITEMS, head
 from shardkv.raftlog.net.access import Role
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
-from shardkv.tools.backup.file import MAGIC, BackupReader, BackupWriter, Header, NewBackup, ShardHead
+from shardkv.tools.backup.file import MAGIC, BackupReader, BackupWriter, CheckingWriter, Header, NewBackup, ShardHead
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
+from shardkv.tools.backup.source import checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.failure import Failure
 
@@ -35,9 +36,9 @@ def of_shard(rows, shard, shards):
     return sorted(item for item in rows.items() if shard_of(item[0], shards) == shard)
 
 
-def made(write=None, shards=3):
+def made(write=None, shards=3, kind=BackupWriter):
     stream = io.BytesIO()
-    writer = BackupWriter(stream, Header(b"id", shards, 4, WALL_MS))
+    writer = kind(stream, Header(b"id", shards, 4, WALL_MS))
     if write is not None:
         write(writer)
     for shard in range(shards if write is None else 0):
@@ -50,13 +51,17 @@ def reader(data):
     return BackupReader(io.BytesIO(data), "it")
 
 
+def rows_of(spool, shard):
+    return [row for rows in checked_rows(spool, shard, spool.shards) for row in zip(*rows, strict=True)]
+
+
 @pytest.mark.parametrize("shards", [1, 2, 3, 50])
 def test_the_keys_come_out_in_any_number_of_shards(shards):
     with closing(Spool(reader(made()), shards, lambda: WALL_MS)) as spool:
         assert (spool.totals.keys, spool.totals.changes) == (len(ROWS), 22)
         for shard in range(shards):
             wanted = of_shard(ROWS, shard, shards)
-            assert list(spool.rows(shard, b"")) == wanted
+            assert rows_of(spool, shard) == wanted
             summary = spool.summary(shard)
             assert (summary.rows, summary.last) == (len(wanted), b"\0" + wanted[-1][0] if wanted else b"")
             assert int.from_bytes(summary.hash, "big") == sum(row_hash(*row) for row in wanted) % HASH_MODULUS
@@ -69,7 +74,7 @@ def test_keys_of_shards_with_different_clocks_keep_their_time_to_live():
             write_shard(writer, shard, [(key, encode_row(1, b"v", time_ms + 700))], time_ms)
 
     with closing(Spool(reader(made(write, 2)), 1, lambda: WALL_MS + 200)) as spool:
-        left = [decode_row(b"", *row).expires_ms - spool.summary(0).time_ms for row in spool.rows(0, b"")]
+        left = [decode_row(b"", *row).expires_ms - spool.summary(0).time_ms for row in rows_of(spool, 0)]
     assert left == [500, 500]
 
 
@@ -115,6 +120,45 @@ def test_right_checksums_do_not_hide_wrong_shards(shards, spoil, why):
         reader(made(write)).verify()
 
 
+@pytest.mark.parametrize("spoiled", [0, 2])
+@pytest.mark.parametrize(
+    ("spoil", "why"),
+    [
+        (lambda rows: rows[1:], "its record says"),
+        (lambda rows: [(key, row.upper()) for key, row in rows], "its record says"),
+        (lambda rows: rows * 2, "does not follow"),
+        (lambda rows: sorted(ROWS.items()), "not a row of shard|does not follow"),
+    ],
+)
+def test_wrong_rows_are_found_while_they_are_written(spoiled, spoil, why):
+    def write(writer):
+        for shard in range(3):
+            rows = of_shard(ROWS, shard, 3)
+            write_shard(writer, shard, rows, sent=spoil(rows) if shard == spoiled else rows)
+
+    with pytest.raises(BadFile, match=f"there is no backup.*({why})"):
+        made(write, kind=CheckingWriter)
+
+
+def test_the_check_of_a_shard_begins_again_with_it():
+    def write(writer):
+        for shard in range(3):
+            rows = of_shard(ROWS, shard, 3)
+            write_shard(writer, shard, rows, sent=rows[:1])
+            write_shard(writer, shard, rows)
+
+    assert made(write, kind=CheckingWriter) == made()
+
+
+def test_a_backup_has_no_sessions():
+    def write(writer):
+        write_shard(writer, 0, [])
+        writer.page(encode_entries([(b"\1" + bytes(16), b"a reply")]))
+
+    with pytest.raises(BadFile, match="does not follow"):
+        reader(made(write, 1)).verify()
+
+
 def test_the_largest_header_and_pages_that_can_be_written_are_read():
     tokens = (Grant("\U0001f511" * NAME_MAX, bytes(32), Role.ADMIN, 1 << 62),) * TOKENS_MAX
     header, stream = Header(bytes(16), 1, MAX_NUM, WALL_MS, (9, 9, 9), tokens), io.BytesIO()
@@ -147,15 +191,20 @@ def test_a_later_format_is_not_called_damaged(monkeypatch):
         reader(data)
 
 
-def save(file, data):
+DIGEST = reader(made()).verify().digest
+
+
+def save(file, data, digest=DIGEST):
     with NewBackup(file) as new:
         new.stream.write(data)
-        new.finish()
+        new.finish(digest)
 
 
 def test_only_a_whole_backup_gets_its_name_and_only_its_owner_may_read_it(tmp_path):
     with pytest.raises(BadFile):
         save(tmp_path / "b", made()[:-1])
+    with pytest.raises(BadFile, match="other bytes than were written"):
+        save(tmp_path / "b", made(shards=2))
     assert not list(tmp_path.iterdir())
     (tmp_path / "b.partial").write_bytes(made()[:50])  # of a command that was killed
     save(tmp_path / "b", made())
@@ -177,5 +226,5 @@ def test_two_backups_do_not_share_a_name(tmp_path):
         first.stream.write(made())
         (tmp_path / "b").write_text("came meanwhile")
         with pytest.raises(Failure, match="exists already"):
-            first.finish()
+            first.finish(DIGEST)
     assert (os.listdir(tmp_path), (tmp_path / "b").read_text()) == (["b"], "came meanwhile")  # noqa: PTH208

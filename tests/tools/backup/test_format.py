@@ -12,6 +12,7 @@ import cbor2
 
 from shardkv.tools.backup.file import BackupReader, BackupWriter
 from shardkv.tools.backup.spool import Spool
+from tests.tools.backup.test_file import rows_of
 
 SHARDS, SHARD_MS, DAY_MS = 5, 7000, 1_800_000_000_000
 
@@ -55,7 +56,7 @@ FILE = written()
 
 def test_a_file_made_from_the_page_is_restored():
     with closing(Spool(BackupReader(io.BytesIO(FILE), "it"), 1, lambda: DAY_MS)) as keys:
-        assert dict(keys.rows(0, b"")) == ROWS | {b"{a}b": row(3, b"\xff", DAY_MS + 2000)}
+        assert dict(rows_of(keys, 0)) == ROWS | {b"{a}b": row(3, b"\xff", DAY_MS + 2000)}
         assert keys.totals.header[:6] == (
             bytes(range(16)),
             SHARDS,
@@ -69,9 +70,9 @@ def test_a_file_made_from_the_page_is_restored():
 def test_the_writer_writes_what_the_page_says():
     reader, stream = BackupReader(io.BytesIO(FILE), "it"), io.BytesIO()
     writer = BackupWriter(stream, reader.header)
-    for head, rows in reader.pages():
-        if rows:
-            writer.page(cbor2.dumps([item for key, stored, _ in rows for item in (b"\0" + key, stored)]))
+    for head, page in reader.pages():
+        if rows := list(zip(*page.rows, strict=True)):
+            writer.page(cbor2.dumps([item for key, stored in rows for item in (b"\0" + key, stored)]))
         else:
             writer.begin(head)
     writer.end()

@@ -1,5 +1,6 @@
 """What a leader shows to a backup, in simulated clusters."""
 
+from errno import ENOSPC
 from io import BytesIO
 from random import Random
 
@@ -12,7 +13,7 @@ from shardkv.machine.versioned import StoredRow
 from shardkv.peer.shard_views import IDLE_S, VIEWS_MAX
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Role
-from shardkv.tools.backup.file import BackupReader, Header
+from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.checker.history import Op
 from shardkv.tools.sim.cluster import start_cluster
@@ -32,7 +33,8 @@ async def values(cluster, progress=lambda step, size: None, host=None):
     stream = BytesIO()
     backup = ClusterBackup(cluster.client(host)._router, lambda: 0, deadline_s=30, page_bytes=1, progress=progress)
     await backup.write(stream, Header(b"id", 1, 1, 0))
-    return {key: row[8:] for _, page in BackupReader(BytesIO(stream.getvalue()), "it").pages() for key, row, _ in page}
+    pages = BackupReader(BytesIO(stream.getvalue()), "it").pages()
+    return {key: row[8:] for _, page in pages for key, row in zip(*page.rows, strict=True)}
 
 
 @pytest.mark.parametrize("event", ["it moves", "its leader dies"])
@@ -59,6 +61,38 @@ def test_a_shard_is_as_of_one_moment_whatever_happens_while_it_is_read(event):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(disturb)
             assert await values(cluster, pause, host) == dict.fromkeys(KEYS, b"old" if event == "it moves" else b"new")
+
+    simulate(body, seed=1)
+
+
+def test_a_page_is_written_while_the_next_one_is_asked_for(monkeypatch):
+    steps, ask, write = [], ClusterBackup._page, CheckingWriter.page
+
+    async def asking(*given):
+        steps.append("ask")
+        page = await ask(*given)
+        steps.append("answer")
+        return page
+
+    monkeypatch.setattr(ClusterBackup, "_page", asking)
+    monkeypatch.setattr(CheckingWriter, "page", lambda *given: steps.append("write") or write(*given))
+
+    async def body(world):
+        assert await values(await filled(world)) == dict.fromkeys(KEYS, b"old")
+
+    simulate(body, seed=1)
+    assert steps == ["ask", "answer", *["ask", "write", "answer"] * (len(KEYS) - 1), "write"]
+
+
+def test_a_full_disk_ends_a_backup_with_its_own_error(monkeypatch):
+    def full(*given):
+        raise OSError(ENOSPC, "no space")
+
+    monkeypatch.setattr(CheckingWriter, "page", full)
+
+    async def body(world):
+        with pytest.raises(OSError, match="no space"):
+            await values(await filled(world))
 
     simulate(body, seed=1)
 

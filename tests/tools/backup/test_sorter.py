@@ -1,0 +1,71 @@
+"""Pages come out of a spool in order and within their limits, however they went in."""
+
+from contextlib import closing
+
+import pytest
+
+from shardkv.machine.versioned import encode_row
+from shardkv.protocol import MAX_COPY_ROWS, MAX_PAGE_BYTES, decode_entries, encode_entries
+from shardkv.tools.backup import sorter
+from shardkv.tools.backup.spool import Spool
+from tests.tools.backup.test_file import WALL_MS, made, of_shard, reader, rows_of, write_shard
+
+SMALL = {b"k%d" % n: encode_row(n + 1, b"v" * (n % 50)) for n in range(MAX_COPY_ROWS + 500)}
+LARGE = {b"k%d" % n: encode_row(1, bytes(MAX_PAGE_BYTES // (1 + n % 5))) for n in range(12)}
+
+
+def spool_of(rows, old, new, per_page, only=None):
+    def write(writer):
+        for shard in range(old):
+            own = of_shard(rows, shard, old)
+            write_shard(writer, shard, own, sent=[])
+            for first in range(0, len(own), per_page):
+                writer.page(encode_entries([(b"\0" + key, row) for key, row in own[first : first + per_page]]))
+
+    return closing(Spool(reader(made(write, old)), new, lambda: WALL_MS, only))
+
+
+def pages_of(spool, shard, max_bytes, after=b""):
+    while (page := spool.page(shard, after, max_bytes)).entries:
+        entries = decode_entries(page.entries)
+        assert page.last == entries[-1][0] and len(entries) <= MAX_COPY_ROWS
+        assert len(page.entries) <= max_bytes or len(entries) == 1
+        yield [(position[1:], row) for position, row in entries]
+        after = page.last
+
+
+@pytest.mark.parametrize("rows", [SMALL, LARGE], ids=["small", "large"])
+@pytest.mark.parametrize(("old", "new", "per_page"), [(1, 1, 5000), (1, 7, 9), (3, 3, 70), (5, 3, 70), (40, 1, 9)])
+def test_a_move_can_go_on_after_any_key_with_pages_of_any_size(rows, old, new, per_page):
+    with spool_of(rows, old, new, per_page) as spool:
+        for shard in range(new):
+            wanted = of_shard(rows, shard, new)
+            for max_bytes, done in ((MAX_PAGE_BYTES, 0), (MAX_PAGE_BYTES, len(wanted) // 3), (3000, len(wanted) // 2)):
+                after = b"\0" + wanted[done - 1][0] if done else b""
+                assert [row for page in pages_of(spool, shard, max_bytes, after) for row in page] == wanted[done:]
+
+
+def test_small_pages_are_sent_together():
+    with spool_of(SMALL, 1, 1, 10) as spool:
+        assert [len(page) for page in pages_of(spool, 0, MAX_PAGE_BYTES)] == [MAX_COPY_ROWS, 500]
+
+
+def test_with_the_same_shards_a_page_is_not_decoded_again(monkeypatch):
+    monkeypatch.delattr(sorter, "split_entries")
+    with spool_of(SMALL, 1, 1, MAX_COPY_ROWS) as spool:
+        assert rows_of(spool, 0) == sorted(SMALL.items())
+
+
+def test_only_a_few_runs_are_in_memory_at_once(monkeypatch):
+    merged, merge = [], sorter.heapq.merge
+    monkeypatch.setattr(sorter.heapq, "merge", lambda *runs: merged.append(len(runs)) or merge(*runs))
+    with spool_of(SMALL, 100, 1, 10) as spool:
+        assert rows_of(spool, 0) == sorted(SMALL.items())
+    assert max(merged) == sorter.RUNS_AT_ONCE
+
+
+@pytest.mark.parametrize("old", [3, 4])
+def test_only_the_shards_that_are_wanted_are_kept(old):
+    with spool_of(SMALL, old, 3, 100, only={1}) as spool:
+        assert rows_of(spool, 1) == of_shard(SMALL, 1, 3)
+        assert spool._db.execute("SELECT DISTINCT shard FROM pages").fetchall() == [(1,)]
