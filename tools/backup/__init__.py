@@ -5,7 +5,7 @@ restore   give a new cluster its shards and its first configuration
 floor     the floor of versions after a restore
 frames    the frames of backups and exports
 file      the file of a backup: its writer and its reader
-take      write a cluster or a folder to a backup
+take      write a cluster to a backup
 spool     the keys of a backup, in any number of shards
 sorter    pages of rows, sorted into shards in a temporary file
 source    shards from an old copy, which a `Mover` reads as if a group had frozen them

@@ -7,23 +7,27 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
+from typing import IO
 
 from shardkv.embedded import STAMP, STATE, is_store
 from shardkv.errors import Refused
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.pages import Rows, store_rows
+from shardkv.machine.shards import scope_of
 from shardkv.machine.versioned import Contents
+from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
+from shardkv.peer.shard_views import rows_page
+from shardkv.protocol import MAX_PAGE_BYTES
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import mark_level
 from shardkv.store.directory import locked_directory, make_directory, sync_directory
-from shardkv.store.engine import CannotOpen, WriteTxn
+from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import check_stamp, read_stamp
-from shardkv.tools.backup.file import NewBackup, Progress, Totals, quiet
+from shardkv.tools.backup.file import CheckingWriter, Header, NewBackup, Progress, ShardHead, Totals, quiet
 from shardkv.tools.backup.source import OldShards, checked_rows
-from shardkv.tools.backup.take import write_folder
 
 UNFINISHED = "state.restoring"
 """The database is in here while it is filled. It stays after a failure, because `shardkv.open` refuses a folder that has only
@@ -42,8 +46,23 @@ def back_up_folder(folder: Path, file: Path, progress: Progress = quiet) -> Tota
     with NewBackup(file) as new:
         with closing(LmdbEngine.open_readonly(state, kvsrv_tables(KvMachine()))) as engine, engine.read() as view:
             check_stamp(STAMP, read_stamp(view, str(state)), str(state))
-            digest = write_folder(view, new.stream, wall_ms(), progress)
+            digest = _write(view, new.stream, wall_ms(), progress)
         return new.finish(digest, progress)
+
+
+def _write(view: ReadTxn, stream: IO[bytes], now_ms: int, progress: Progress = quiet) -> bytes:
+    """Write the backup of a folder from a view of its database, and return its digest. Raises `BadFile`."""
+    machine = KvMachine()
+    record = machine.record(view, 0)
+    writer = CheckingWriter(stream, Header(b"", 1, 0, now_ms))
+    time_ms = time_at_start(machine, view, now_ms)
+    writer.begin(ShardHead(0, record.rows, record.size, record.digest, record.changes, time_ms, now_ms))
+    after, more = b"", True
+    while more:
+        entries, after, more = rows_page(view, scope_of(0, record), after, MAX_PAGE_BYTES)
+        writer.page(entries)
+        progress("reading", len(entries))
+    return writer.end()
 
 
 def must_be_empty(folder: Path) -> None:

@@ -1,4 +1,4 @@
-"""Write the shards of a running cluster, or the keys of a folder, to a backup.
+"""Write the shards of a running cluster to a backup.
 
 A backup asks for one shard after another, and finds each as a client does. So a move cannot hide a shard or show it twice.
 The leader shows it as of one moment (`shardkv.peer.shard_views`). If that peer goes away, the shard begins again.
@@ -16,16 +16,12 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
 from shardkv.client.router import GroupFinder, Router
 from shardkv.errors import Refused, Unavailable, leaves
-from shardkv.machine.kv_machine import KvMachine
-from shardkv.machine.shards import scope_of
 from shardkv.methods import TICKET_BYTES
-from shardkv.peer.kvsrv import time_at_start
-from shardkv.peer.shard_views import rows_page
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
-from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
 
 DEADLINE_S = 60.0
@@ -156,18 +152,3 @@ def _refusal(shard: int, reply: Reply) -> Refused:
     if reply.code is Code.BAD_REQUEST and "unknown method" in reason_of(reply):
         return Refused(f"the leader of shard {shard} runs a version without backups: see `shardkv upgrade --help`")
     return Refused(f"shard {shard} cannot be read: {reason_of(reply)}")
-
-
-def write_folder(view: ReadTxn, stream: IO[bytes], wall_ms: int, progress: Progress = quiet) -> bytes:
-    """Write the backup of a folder from a view of its database, and return its digest. Raises `BadFile`."""
-    machine = KvMachine()
-    record = machine.record(view, 0)
-    writer = CheckingWriter(stream, Header(b"", 1, 0, wall_ms))
-    time_ms = time_at_start(machine, view, wall_ms)
-    writer.begin(ShardHead(0, record.rows, record.size, record.digest, record.changes, time_ms, wall_ms))
-    after, more = b"", True
-    while more:
-        entries, after, more = rows_page(view, scope_of(0, record), after, MAX_PAGE_BYTES)
-        writer.page(entries)
-        progress("reading", len(entries))
-    return writer.end()

@@ -106,29 +106,43 @@ def backup(
               shardkv backup notes.backup --folder notes
     --json: file keys shards bytes.
     """
-    from shardkv.embedded import is_store
-    from shardkv.tools.backup.folder import back_up_folder
-    from shardkv.tools.cluster.backups import back_up
+    from shardkv.tools.cluster.take_backup import back_up
+    from shardkv.tools.serve import keep_freed_memory
 
     told_to_end()
-    in_folder = store is None and connect is None and is_store(folder)  # as for `get` and `put`
+    keep_freed_memory()
+    in_folder = store is None and connect is None and _is_store(folder)  # as for `get` and `put`
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", USAGE)
     with counter() as progress:
         if in_folder:
-            totals = back_up_folder(folder, file, progress)
+            totals = _of_folder(folder, file, progress)
         elif store is None:
             cluster, token, controllers = seeds_of(folder, connect)
             totals = run(lambda: back_up(cluster, token, controllers, file, deadline, progress, without))
         elif others := _given("folder", "connect"):
             fail(f"--folder and {others[0]}: give only one of them", USAGE)
         else:
-            totals = back_up_folder(store, file, progress)
+            totals = _of_folder(store, file, progress)
     if as_json:
         put_out({"file": str(file), "keys": totals.keys, "shards": totals.header.shards, "bytes": totals.file_bytes})
         _warn_of_gaps(totals)
     else:
         click.echo(f"{file}: {described(totals)}, verified")
+
+
+def _is_store(folder: Path) -> bool:
+    if not (folder / "state").is_dir():  # for a cluster, the folder store is not loaded
+        return False
+    from shardkv.embedded import is_store
+
+    return is_store(folder)
+
+
+def _of_folder(folder: Path, file: Path, progress: Progress) -> Totals:
+    from shardkv.tools.backup.folder import back_up_folder
+
+    return back_up_folder(folder, file, progress)
 
 
 def _warn_of_gaps(totals: Totals) -> None:
@@ -178,7 +192,10 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
               shardkv restore monday.backup --folder notes
     --json: keys shards floor.
     """
+    from shardkv.tools.serve import keep_freed_memory
+
     told_to_end()
+    keep_freed_memory()
     with counter() as progress:
         if store is None:
             keys, floor, access = _into_cluster(file, folder, above, options, progress)

@@ -11,7 +11,7 @@ peer_calls                calls about peers: their state, the leader of a group
 present                   what a cluster of `init` consists of now, whatever its file says
 unfinished                what waits for the operator, and which commands come next
 old_keys                  a cluster that begins with the keys of a folder, a backup or exports
-backups                   back up a cluster, and restore one
+take_backup, backups      back up a cluster; restore one
 folder_source             fill a new cluster with the keys of a folder
 local                     `LocalCluster`: start, stop and change a cluster on this machine
 peer_directory            whose data a directory has, and how it is set aside

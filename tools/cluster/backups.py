@@ -1,4 +1,4 @@
-"""`shardkv backup` and `shardkv restore` for clusters of real processes. `shardkv.tools.backup` has the parts.
+"""`shardkv restore` for clusters of real processes. `shardkv.tools.backup` has the parts.
 
 While a restore is unfinished, the controllers know the backup and the floor. So the next attempt goes on with the same ones,
 from any copy of the files, and no group joins meanwhile. `cluster.toml` names them, too: for `up`, which must know before
@@ -7,15 +7,13 @@ the controllers run, and for clusters below level 6.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from random import SystemRandom
 
 import trio
 
-from shardkv.client.api import make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.api import overview
 from shardkv.ctrler.upgrade import GROUP_S, with_each
@@ -24,59 +22,18 @@ from shardkv.peer.replica import wall_ms
 from shardkv.places import SECRET_FILE
 from shardkv.protocol import Code, Method
 from shardkv.raftlog import features
-from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import OK_FIELDS, controllers_in, decode_reply, level_in, reason_of, statuses_of
-from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
+from shardkv.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
+from shardkv.tools.backup.file import Progress, quiet
 from shardkv.tools.backup.floor import floor_for, number_for
 from shardkv.tools.backup.restore import Groups, Installer, announce, first_config, publish
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
-from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
+from shardkv.tools.backup.take import DEADLINE_S
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, WrongCall
 from shardkv.tools.cluster.old_keys import RESTORE, outside_controller
 from shardkv.tools.cluster.peer_calls import controller_client, network
 from shardkv.tools.cluster.settings import Manifest, write_manifest
-
-
-async def back_up(
-    cluster: bytes,
-    token: Token | None,
-    controllers: Sequence[str],
-    file: Path,
-    deadline_s: float = DEADLINE_S,
-    progress: Progress = quiet,
-    without: Collection[int] = (),
-) -> Totals:
-    """Write a running cluster to the new `file`, `without` the shards of some groups. Raises `Unavailable`, `Refused`,
-    `WrongCall`, and as `NewBackup`; then there is no file."""
-    with NewBackup(file) as new:
-        async with network(cluster, token) as rpc:
-            header = await _header(rpc, controllers, deadline_s, without)
-            router = make_client(rpc, controllers, SystemRandom())._router
-            backup = ClusterBackup(router, wall_ms, deadline_s=deadline_s, progress=progress)
-            digest = await backup.write(new.stream, header)
-        return new.finish(digest, progress)
-
-
-async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float, without: Collection[int]) -> Header:
-    began_ms, client = wall_ms(), controller_client(rpc, controllers)
-    routing = await client.routing(deadline_s=deadline_s)
-    config = routing.next or routing.current
-    if not routing.current.groups:
-        raise Refused("there is nothing to back up: no group has joined the cluster")
-    if strangers := set(without) - routing.addresses.keys():
-        raise WrongCall(f"--without {min(strangers)}: no such group is a member")
-    owners = zip(routing.current.shards, config.shards, strict=True)
-    missing = frozenset(shard for shard, gids in enumerate(owners) if not set(gids).isdisjoint(without))
-    if len(missing) == len(config.shards):
-        raise WrongCall("--without: no shard is left to back up")
-    tokens = await client.tokens(deadline_s=deadline_s)
-    info = await GroupCaller(rpc, 0, controllers, rng=SystemRandom()).call(Method.PEER_INFO, [], deadline_s=deadline_s)
-    groups = config.groups or routing.current.groups
-    shape = len(controllers_in(info)), len(groups), max(map(len, groups.values()))
-    return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens, missing)
-
 
 NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 
