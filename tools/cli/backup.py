@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import dir_option, json_option, place_options, put_out, run, seeds_of, tell, told_to_end
+from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.failure import USAGE, fail, warn
 
 if TYPE_CHECKING:
@@ -192,6 +193,8 @@ def restore(file: Path, store: Path | None, above: int, folder: Path, as_json: b
               shardkv restore monday.backup --folder notes
     --json: keys shards floor.
     """
+    if store is None:
+        load_peer_program()
     from shardkv.tools.serve import keep_freed_memory
 
     told_to_end()
@@ -260,10 +263,8 @@ def _into_cluster(
 ) -> tuple[Spool, int, list[str]]:
     """Returns the keys, the floor, and the lines about tokens and TLS."""
     from shardkv.tools.cluster.backups import Restore, restore_served
-    from shardkv.tools.cluster.fork_server import fork_server
     from shardkv.tools.cluster.local import Layout, LocalCluster
     from shardkv.tools.cluster.old_keys import access_lines
-    from shardkv.tools.cluster.processes import MODULES
     from shardkv.tools.cluster.settings import read_manifest
 
     shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
@@ -271,8 +272,6 @@ def _into_cluster(
     cluster, manifest, deadline_s = LocalCluster(folder, _tell), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_cluster(folder, manifest, options)
-    if manifest is None or manifest.local:
-        fork_server().load(*MODULES).close()  # the peers' program is loaded while the file is read
     with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
         source = Restore(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress
