@@ -101,10 +101,11 @@ class _Merge:
 
 
 def _wanted(held: dict[int, _Held], end: bytes | None, left: int | None) -> dict[int, bytes]:
-    """The pages to read when all rows before `end` are merged. If a shard needs one, those that soon will get theirs too,
-    unless the limit is near. So a peer makes one page while the client decodes another."""
+    """The pages to read when all rows before `end` are merged. If a shard needs one, those that soon will get theirs too.
+    So a peer makes one page while the client decodes another. A scan with a limit may never need them, and must not fail
+    for them."""
     needed = {shard: after for shard, (_, after, _) in held.items() if after is not None and after == end}
-    if not needed or (left is not None and left <= sum(len(one.rows) for one in held.values())):
+    if not needed or left is not None:
         return needed
     return {shard: after for shard, (rows, after, low) in held.items() if after is not None and len(rows) <= low}
 

@@ -72,6 +72,12 @@ def test_shards_that_are_nearly_used_up_are_read_together() -> None:
     assert [taken for taken, _, _ in shards.asked] == [0] * 4 + [37] * 4 + [77] * 4
 
 
+def test_a_scan_with_a_limit_does_not_ask_a_shard_whose_next_page_is_beyond_it() -> None:
+    shards = Shards([[b"%03d" % n for n in range(6, 60)], [b"%03d" % n for n in (*range(6), *range(90, 99))]], 10)
+    assert len(trio.run(shards.scan, 50)) == 50
+    assert [shard for _, shard, _ in shards.asked].count(1) == 1
+
+
 def test_near_its_limit_a_scan_reads_only_the_pages_that_it_needs() -> None:
     shards = in_turns()
     trio.run(shards.scan, 38)
