@@ -17,7 +17,8 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
     restoring         see `shardkv.ctrler.first_change`
 
 * The shards in `next` are those that their target groups may already serve. A shard is added before the first INSTALL
-  is sent for it. `cancelled` is a `Cancel`. Both only grow, and no shard is added after the change was cancelled.
+  is sent for it; one that is created empty may be added with an earlier shard of its group. `cancelled` is a `Cancel`.
+  Both only grow, and no shard is added after the change was cancelled.
 * A change writes its records in this order: `next`, `config/<num>`, `request/...`, `current`, `cleaned`. A crash can
   interrupt it anywhere. Each step may be repeated.
 
@@ -29,6 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
+from functools import lru_cache
 from typing import Any, NamedTuple, Protocol
 
 import trio
@@ -136,9 +138,15 @@ def unpack_record(value: bytes, fields: int) -> list[Any]:
     return array(row, fields + 1)[1:]
 
 
+@lru_cache(maxsize=4)
+def _parsed(text: str) -> ShardConfig:
+    """The controllers read the same configuration for each peer that calls, and for each group of a change."""
+    return ShardConfig.from_json(text)
+
+
 def _config(text: Any) -> ShardConfig:
     try:
-        return ShardConfig.from_json(text)
+        return _parsed(text)
     except (ValueError, TypeError) as error:
         raise CodecError(f"not a configuration: {error}") from error
 
@@ -149,6 +157,7 @@ def pack_change(change: Change) -> bytes:
     return dumps([FORMAT, config.to_json(), request, nonce, time_ms, sorted(installs), int(cancelled)])
 
 
+@lru_cache(maxsize=2)
 def unpack_change(value: bytes) -> Change:
     """The inverse of `pack_change`. Raises `CodecError`, like all functions here that decode."""
     text, request, nonce, time_ms, installs, cancelled = unpack_record(value, 6)

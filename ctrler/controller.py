@@ -65,7 +65,7 @@ from shardkv.ctrler.config_store import (
     unpack_outcome,
     unpack_past,
 )
-from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, refuse_a_past, wait_for_groups
+from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, held_shards, refuse_a_past, wait_for_groups
 from shardkv.ctrler.identities import KnownGroup, NoIdentity, shown_by_any
 from shardkv.ctrler.moves import (
     ANSWER_S,
@@ -90,15 +90,15 @@ from shardkv.ctrler.repairs import (
     skip_versions,
     unpack_repairs,
 )
-from shardkv.ctrler.upgrade import admit_group
+from shardkv.ctrler.upgrade import admit_group, in_turns
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.peer.tokens import TOKENS_MAX, Grant
 from shardkv.places import peer_name, split_name
-from shardkv.protocol import MAX_PAGE_BYTES, Code, Identify, Method, checked_identity, encode_command
+from shardkv.protocol import MAX_PAGE_BYTES, Code, Identify, checked_identity, encode_command
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import OK_FIELDS, decode_reply, reason_of, statuses_of
+from shardkv.replies import decode_reply, reason_of, statuses_of
 from shardkv.store.failpoints import remote_step
 from shardkv.store.records import u16
 
@@ -182,6 +182,13 @@ def _made(make: Callable[[ShardConfig], ShardConfig | None], current: ShardConfi
         raise Refused(str(error)) from error
 
 
+def _at_once(moves: Sequence[Move]) -> int:
+    """Shards that are created empty take no memory, and nobody waits for them. So each group can get one at a time."""
+    if any(move.source is not None for move in moves):
+        return MOVES_AT_ONCE
+    return max(MOVES_AT_ONCE, len({move.target.gid for move in moves if move.target is not None}))
+
+
 def server_names(gid: int, count: int) -> tuple[str, ...]:
     """The names of a group's peers. Unlike the addresses, they never change."""
     return tuple(peer_name(gid, i) for i in range(count))
@@ -232,6 +239,7 @@ class Controller:
         self._level = level
         self.store = store
         self.shards = shards
+        self._initial = ShardConfig.initial(shards)
         self._cluster = cluster
         self._group_of = group_of
         self._nonce = nonce
@@ -260,7 +268,7 @@ class Controller:
     async def current(self, *, newest: bool = True) -> tuple[ShardConfig, int]:
         """The current configuration and the version of its record. Before the first one: number 0, without groups."""
         value, version = await self._get(CURRENT, newest=newest)
-        return (ShardConfig.initial(self.shards) if value is None else unpack_config(value)), version
+        return (self._initial if value is None else unpack_config(value)), version
 
     async def _next(self) -> tuple[Change | None, int]:
         value, version = await self._get(NEXT)
@@ -280,7 +288,7 @@ class Controller:
     async def past(self, num: int, *, newest: bool = True) -> PastConfig:
         """A configuration of the history. Raises `NoKey`."""
         if num == 0:
-            return PastConfig(ShardConfig.initial(self.shards), b"", 0, 0)
+            return PastConfig(self._initial, b"", 0, 0)
         value, _ = await self.store.get(config_key(num), newest=newest)
         return unpack_past(value)
 
@@ -361,9 +369,9 @@ class Controller:
 
     async def _require_empty(self, config: ShardConfig) -> None:
         for gid in sorted(config.groups):
-            body = await (await self._group(gid)).call(Method.STATUS, [], deadline_s=DELETE_S)
+            group = await self._group(gid)
             try:
-                reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+                reply = await held_shards(group, DELETE_S, ATTEMPT_S)
                 is_empty = reply.code is Code.OK and not any(status.rows for status in statuses_of(reply))
             except CodecError as error:
                 raise another_format(error) from error
@@ -396,12 +404,7 @@ class Controller:
                     await self._require_empty(state.current)
                 self._require_living(state.current, new)
                 async with self._placing(*new_groups):
-                    for gid, addresses in sorted(new_groups.items()):
-                        names = server_names(gid, len(addresses))
-                        # Peers that have reported themselves know their names better: members may have come and gone.
-                        # If they are at other addresses, they may be another group with this number.
-                        if not set(addresses) <= set((await self.addresses(gid)).values()):
-                            await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
+                    await in_turns(sorted(new_groups.items()), lambda joining: self._place(*joining))
                     await self._before_post(state.current, new)
                     posted = await self._post(state, new, request)
             except Refused as error:
@@ -412,6 +415,13 @@ class Controller:
                     return _num_of(await self._finish(posted))
                 except Unavailable as error:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
+
+    async def _place(self, gid: int, addresses: Sequence[str]) -> None:
+        # Peers that have reported themselves know their names better: members may have come and gone.
+        # If they are at other addresses, they may be another group with this number.
+        if not set(addresses) <= set((await self.addresses(gid)).values()):
+            names = server_names(gid, len(addresses))
+            await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
 
     def _require_living(self, old: ShardConfig, new: ShardConfig) -> None:
         """Refuse a change that would wait for a group that is known to be lost."""
@@ -475,8 +485,7 @@ class Controller:
             ShardConfig(new.num, new.shards, {**current.groups, **new.groups})
         except ValueError as error:
             raise Refused(f"change {new.num} is refused, since it could not be cancelled: {error}") from error
-        for gid in sorted(new.groups.keys() - current.groups.keys()):
-            await self._admit(gid)
+        await in_turns(sorted(new.groups.keys() - current.groups.keys()), self._admit)
         return await self._put_next(state, Change(new, request))
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
@@ -575,7 +584,8 @@ class Controller:
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         old, num = state.current, change.config.num
         moves = await self._moves(old, change.config)
-        mover = Mover(change, _StoredChange(self, state), self._note_step, self._now, self._page_bytes, self._level())
+        stored = _StoredChange(self, state, moves)
+        mover = Mover(change, stored, self._note_step, self._now, self._page_bytes, self._level())
         is_repair = self.repairs().of(num) is not None
         if is_repair:
             moves = [move for move in moves if move.shard in change.installs]
@@ -655,7 +665,7 @@ class Controller:
         """Call `do` for each move, some at the same time. Returns the shards for which it returned False. If one call
         raises `ChangeOver`, `ChangeOutdated`, `UnexpectedReply` or an error of the store, the others are cancelled
         and this error is raised."""
-        room = trio.CapacityLimiter(MOVES_AT_ONCE)
+        room = trio.CapacityLimiter(_at_once(moves))
         ended: list[ChangeOver | ChangeOutdated | UnexpectedReply | KvError] = []
         stay: set[int] = set()
 
@@ -918,13 +928,17 @@ class Controller:
 class _StoredChange:
     """The running change in the store; see `shardkv.ctrler.moves.StoredChange`."""
 
-    def __init__(self, controller: Controller, state: ConfigState) -> None:
+    def __init__(self, controller: Controller, state: ConfigState, moves: Sequence[Move] = ()) -> None:
         assert state.running is not None, "no change runs"
         self._controller = controller
         self._state = state
         self._change = state.running
         self._asked: set[int] = set()
         self._turn = trio.Lock()
+        self._empty: dict[int, list[int]] = {}
+        for shard, source, _ in moves if len(moves) > MOVES_AT_ONCE else ():  # fewer share their records anyway
+            if source is None:
+                self._empty.setdefault(self._change.config.shards[shard], []).append(shard)
 
     async def _read(self) -> None:
         """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since
@@ -954,8 +968,11 @@ class _StoredChange:
             await self._read()
 
     async def record_install(self, shard: int) -> None:
-        """See `StoredChange`. Shards that arrive while a record is written share the next one."""
-        self._asked.add(shard)
+        """See `StoredChange`. Shards that arrive while a record is written share the next one.
+
+        Each record has the whole configuration. So the empty shards of a group are recorded with its first shard: from then
+        on a cancel needs this group's answer anyway."""
+        self._asked.update((shard, *self._empty.pop(self._change.config.shards[shard], ())))
         async with self._turn:
             while shard not in self._change.installs:
                 change = self._change._replace(installs=self._change.installs | self._asked)

@@ -13,16 +13,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.moves import ANSWER_S, MoveStep, ShardGroup, UnexpectedReply
+from shardkv.ctrler.upgrade import in_turns
 from shardkv.errors import Refused, Unavailable
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
-from shardkv.replies import OK_FIELDS, ShardStatus, decode_reply, statuses_of
+from shardkv.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
 
 REBUILD_THEM = "these controllers are new, and a first configuration would hide its keys. Run `shardkv ctrl rebuild`"
 CATCH_UP_S = 2.0
@@ -77,10 +79,18 @@ def has_a_past(rows: Sequence[ShardStatus], given: Collection[int], num: int) ->
     return bool(held) and held != {(shard, "serving", num) for shard in given}
 
 
+async def held_shards(group: ShardGroup, deadline_s: float, attempt_s: float) -> Reply:
+    """A group's reply to STATUS, without its absent shards if the peer can leave them out. Raises `Unavailable`."""
+    ask = partial(group.call, Method.STATUS, deadline_s=deadline_s, attempt_s=attempt_s)
+    reply = decode_reply(await ask([True]), OK_FIELDS[Method.STATUS])
+    if reply.code is Code.BAD_REQUEST:  # it runs an earlier release
+        reply = decode_reply(await ask([]), OK_FIELDS[Method.STATUS])
+    return reply
+
+
 async def _shards_of(group: ShardGroup, deadline_s: float) -> Sequence[ShardStatus]:
-    """As any of its peers has them. Raises `Unavailable`."""
-    body = await group.call(Method.STATUS, [], deadline_s=deadline_s, attempt_s=deadline_s / 4)
-    reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+    """As any of its peers has them. Absent ones may be left out. Raises `Unavailable`."""
+    reply = await held_shards(group, deadline_s, deadline_s / 4)
     return statuses_of(reply) if reply.code is Code.OK else []
 
 
@@ -123,10 +133,13 @@ async def wait_for_groups(
 ) -> None:
     """Before the first change installs anything: wait until each of its groups has shown that it has no past. Raises
     `UnexpectedReply` if one has, and `Unavailable` after a while."""
-    for group in groups:
+
+    async def wait_for(group: ShardGroup) -> None:
         for shard in config.shards_of(group.gid)[:1]:
             report(MoveStep(shard, "probe", group.gid, trio.current_time()), shard)
             fits = await _fits(group, config, 4 * ANSWER_S)
             report(None, shard)
             if not fits:
                 raise UnexpectedReply(f"group {group.gid} has had shards: {REBUILD_THEM} after `shardkv ctrl renew`")
+
+    await in_turns(groups, wait_for)

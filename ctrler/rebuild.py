@@ -26,7 +26,7 @@ from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.first_change import DUE_TEXT
 from shardkv.ctrler.moves import ShardGroup
 from shardkv.ctrler.repairs import GAP, REBUILD, GroupInEpoch
-from shardkv.ctrler.upgrade import raise_cluster, raise_group, with_each
+from shardkv.ctrler.upgrade import in_turns, raise_cluster, raise_group, with_each
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name
@@ -97,8 +97,12 @@ def decide(
     decision = Decision()
     unclear: list[int] = []
     hints: dict[int, tuple[str, ...]] = {}
+    by_shard: dict[int, dict[int, Holding]] = {}
+    for gid, its in found.items():
+        for shard, record in its.shards.items():
+            by_shard.setdefault(shard, {})[gid] = record
     for shard in range(shards):
-        records = {gid: its.shards[shard] for gid, its in found.items() if shard in its.shards}
+        records = by_shard.get(shard, {})
         owner = _owner(shard, records, found.keys(), lost)
         if owner is not None:
             decision.owners.append(owner)
@@ -214,11 +218,10 @@ class Rebuild:
             raise
         lost = self._lost if decision.orphans else frozenset()
         # A recovery looks among the members for frozen copies of the shards that it brings back.
-        holders = {gid for gid, its in found.items() for shard in decision.orphans if _has_copy(its, shard)}
+        orphans = set(decision.orphans)
+        holders = {gid for gid, its in found.items() for shard in its.shards.keys() & orphans if _has_copy(its, shard)}
         members = sorted({*decision.owners, *lost, *holders} - {NOBODY})
-        for gid, addresses in self._groups().items():
-            with suppress(Refused):  # a member whose addresses the controllers know better
-                await controller.report(gid, addresses)
+        await in_turns(list(self._groups().items()), lambda known: self._report(*known))
         names = {gid: sorted(await controller.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(one.num for its in found.values() for one in its.shards.values())])
         config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(its) for gid, its in names.items()})
@@ -227,6 +230,10 @@ class Rebuild:
         retired = self._retired | (self._lost - lost)
         await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
         return await controller.repair(repair, config, request)
+
+    async def _report(self, gid: int, addresses: Mapping[str, str]) -> None:
+        with suppress(Refused):  # a member whose addresses the controllers know better
+            await self._controller.report(gid, addresses)
 
     def _check_wanted(self, current: ShardConfig) -> None:
         """A rebuild may be repeated at once, or while a group that it has left out is still a member."""

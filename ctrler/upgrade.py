@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from math import ceil
 from typing import TypeVar
 
 import trio
@@ -31,6 +32,8 @@ GROUP = remote_step("upgrade.group", "a group is told the cluster's level")
 
 GROUP_S = 10.0
 """How long a group may take. Changes wait meanwhile."""
+TURNS = 16
+"""See `in_turns`."""
 
 
 async def raise_group(group: ShardGroup, level: int, deadline_s: float, attempt_s: float = ATTEMPT_S) -> None:
@@ -67,6 +70,29 @@ async def raise_cluster(own: Level, groups: Sequence[ShardGroup], level: int) ->
         raise (Maybe if refusal.later else Refused)(f"the controllers: {refusal}") from refusal
     OWN.done.reach()
     await with_each(groups, lambda group: raise_group(group, level, GROUP_S))
+
+
+async def in_turns(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
+    """Do something with each group, in at most `TURNS` turns: with few groups one after another, with many several at a
+    time. If it fails, the turn is finished, and the error of its first group is raised."""
+    errors: dict[int, Exception] = {}
+
+    async def one(index: int) -> None:
+        try:
+            await work(groups[index])
+        except Exception as error:  # noqa: BLE001  # tidy: the caller gets it, and not in a group
+            errors[index] = error
+
+    at_once = max(1, ceil(len(groups) / TURNS))
+    for first in range(0, len(groups), at_once):
+        if at_once == 1:
+            await one(first)
+        else:
+            async with trio.open_nursery() as nursery:
+                for index in range(len(groups))[first : first + at_once]:
+                    nursery.start_soon(one, index)
+        if errors:
+            raise errors[min(errors)]
 
 
 async def with_each(groups: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:

@@ -169,6 +169,15 @@ def _operation(args: list[Any]) -> list[Any]:
     return [operation]
 
 
+def _held(args: list[Any]) -> list[Any]:
+    return each(typed(bool, "`held`"))(args) if args else [False]
+
+
+def _held_or_ignored(args: list[Any]) -> list[Any]:
+    """Every release has answered this call whatever came with it."""
+    return [len(args) == 1 and args[0] is True]
+
+
 def _heir(args: list[Any]) -> list[Any]:
     """None if the arguments name no peer. The reply to that is the one for a peer that is no member."""
     return [args[0] if len(args) == 1 and isinstance(args[0], int) else None]
@@ -208,7 +217,7 @@ METHODS: Methods = {
     Method.TICK: Row(Role.READ, Way.READ, each(checked_shard)),
     Method.CHANGES: Row(Role.READ, Way.READ, _WATCH),
     Method.WATCH: Row(Role.READ, Way.WATCH, _WATCH),
-    Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, each()),
+    Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, _held),
     Method.IDENTITY: Row(Role.PEER, Way.READ_ANYWHERE, each()),
     Method.READ_SHARD: Row(Role.PEER, Way.READ_ANYWHERE, _READ_SHARD),
     Method.WRITE: Row(Role.WRITE, Way.WRITE, _operation),
@@ -216,7 +225,7 @@ METHODS: Methods = {
     Method.BACKUP_OPEN: Row(Role.ADMIN, Way.BACKUP, each(checked_shard, _ticket)),
     Method.BACKUP_PAGE: Row(Role.ADMIN, Way.BACKUP, _BACKUP_PAGE),
     Method.PEER_INFO: Row(Role.READ, Way.PEER, ignored),
-    Method.PEER_STATUS: Row(Role.READ, Way.PEER, ignored),
+    Method.PEER_STATUS: Row(Role.READ, Way.PEER, _held_or_ignored),
     Method.PEER_MEMBERS: Row(Role.READ, Way.PEER, ignored),
     Method.PEER_TRANSFER: Row(Role.ADMIN, Way.PEER, _heir),
     Method.PEER_SHUTDOWN: Row(Role.ADMIN, Way.PEER, ignored),

@@ -109,8 +109,8 @@ class Admin:
         self._views = views
         self._stop = stop
         self._tasks = tasks
-        self._recent: PeerStatus | None = None
-        self._recent_until = 0.0
+        self._recent: dict[bool, tuple[PeerStatus, float]] = {}
+        """The last status of each kind, and until when it may be used."""
 
     def on_request(self, call: Call) -> bool:
         """Answer the call. False if it is none of these calls."""
@@ -118,7 +118,7 @@ class Admin:
             case Method.PEER_INFO:
                 call.reply([int(Code.OK), self._info()])
             case Method.PEER_STATUS:
-                call.reply([int(Code.OK), self._recent_status()])
+                call.reply([int(Code.OK), self._recent_status(held=call.args[0])])
             case Method.PEER_TRANSFER:
                 (to,) = call.args
                 call.reply([int(Code.OK), to is not None and self._replica.transfer(to)])
@@ -162,12 +162,11 @@ class Admin:
             "no_space": bool(replica.shortage),
         }
 
-    def _recent_status(self) -> PeerStatus:
+    def _recent_status(self, *, held: bool) -> PeerStatus:
         replica, now = self._replica, trio.current_time()
-        if self._recent is None or now >= self._recent_until:
+        if held not in self._recent or now >= self._recent[held][1]:
             with replica.reading() as txn:
-                shards = [list(row) for row in replica.machine.shard_table(txn)]
+                shards = [list(row) for row in replica.machine.shard_table(txn, held=held)]
                 state_hash = replica.state_hash(txn).hex()
-            self._recent = {**self.brief_status(), "state_hash": state_hash, "shards": shards}
-            self._recent_until = now + STATUS_S
-        return self._recent
+            self._recent[held] = {**self.brief_status(), "state_hash": state_hash, "shards": shards}, now + STATUS_S
+        return self._recent[held][0]

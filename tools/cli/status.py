@@ -60,6 +60,8 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
 
 def _objects(health: Health) -> Iterator[str]:
     """The output for programs. Each peer's object also has what is known of its group."""
+    from shardkv.tools.cluster.peer_calls import with_absent
+
     for gid, group in health.groups.items():
         of_group = {
             "survives": None if group.leader is None else max(0, group.survives()),
@@ -68,7 +70,8 @@ def _objects(health: Health) -> Iterator[str]:
         }
         for row in group.rows:
             problems = list(group.problems.get(row["peer"], ()))
-            yield json.dumps(with_old_keys("status", {**row, "problems": problems, **of_group}))
+            shards = {"shards": with_absent(row["shards"])} if "shards" in row else {}
+            yield json.dumps(with_old_keys("status", {**row, **shards, "problems": problems, **of_group}))
 
 
 def _lines(health: Health) -> Iterator[str]:

@@ -79,6 +79,12 @@ def peer_row(gid: int, peer: int, address: str, status: PeerStatus | None, denie
     return seen if status is None else AnsweredRow({**status, **seen})
 
 
+def with_absent(shards: Sequence[list[Any]]) -> list[list[Any]]:
+    """A peer's `shards` with those that it has left out. It always tells the last one."""
+    told = {row[0]: row for row in shards}
+    return [told.get(shard) or [shard, "absent", 0, None, 0, 0, 0, 0] for shard in range(max(told, default=-1) + 1)]
+
+
 def state_word(row: Mapping[str, Any]) -> str:
     """The `state` of a peer for people. Programs find a refusal in `denied`."""
     return "refused" if row.get("denied") and row["state"] == "silent" else str(row["state"])
@@ -111,9 +117,9 @@ class _IsEmpty(CallFailed):
         self.peer = peer
 
 
-async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float) -> Any:
+async def _ask(rpc: RpcClient, address: str, method: Method, timeout_s: float, *args: Any) -> Any:
     """The reply without its code. Raises `CallFailed`, also if the peer refuses."""
-    body = await rpc.call(address, int(method), [], timeout_s=timeout_s)
+    body = await rpc.call(address, int(method), [*args], timeout_s=timeout_s)
     if (empty := empty_peer_in(body)) is not None:
         raise _IsEmpty(empty)
     if isinstance(body, list):
@@ -130,8 +136,8 @@ async def peer_status(rpc: RpcClient, address: str, timeout_s: float = PROBE_S) 
     return None
 
 
-async def _status(rpc: RpcClient, address: str, timeout_s: float) -> PeerStatus | None:
-    return decode_status(await _ask(rpc, address, Method.PEER_STATUS, timeout_s))
+async def _status(rpc: RpcClient, address: str, timeout_s: float, *, held: bool = False) -> PeerStatus | None:
+    return decode_status(await _ask(rpc, address, Method.PEER_STATUS, timeout_s, *[True] * held))
 
 
 async def wait_until_known(token: Token, addresses: Iterable[str]) -> None:
@@ -179,16 +185,18 @@ async def peer_statuses(
     timeout_s: float = PROBE_S,
     denied: dict[str, str] | None = None,
     empty: dict[str, EmptyPeer] | None = None,
+    *,
+    held: bool = False,
 ) -> dict[str, PeerStatus]:
     """The state of each peer that answers, by name. If a handshake is refused, by either side, the reason is
     put into `denied`. Raises `Denied` if that happens and no peer answers. A peer without a disk counts as one that does
-    not; what it says is put into `empty`."""
+    not; what it says is put into `empty`. With `held`, a peer may leave out absent shards (`with_absent`)."""
     found: dict[str, PeerStatus] = {}
     reasons = {} if denied is None else denied
 
     async def ask(name: str, address: str) -> None:
         try:
-            if (status := await _status(rpc, address, timeout_s)) is not None:
+            if (status := await _status(rpc, address, timeout_s, held=held)) is not None:
                 found[name] = status
         except TurnedAway as refusal:
             reasons[name] = str(refusal)

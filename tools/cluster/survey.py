@@ -202,6 +202,9 @@ class _Round:
         self._rpc = rpc
         self._start = start
         self._goals = goals
+        self._listed: dict[int, dict[int, str]] = {}
+        for (gid, peer), address in start.listed.items():
+            self._listed.setdefault(gid, {})[peer] = address
         self._asked = {start.listed[peer] for peer in start.paused}  # they would only use up the time
         self._asked |= start.elsewhere
         self._denied: dict[str, str] = {}
@@ -230,10 +233,11 @@ class _Round:
         await self._find_members(gids)
         groups = {gid: judge_group(gid, self._rows(gid), self._goals.get(gid)) for gid in gids}
         known = routing is not None and routing.current.num > 0
+        in_use = {0, *configured, *self._answers}
         unused = frozenset(
             gid
             for gid, group in groups.items()
-            if gid not in (0, *configured, *self._answers)
+            if gid not in in_use
             and (not group.members or (known and all(state_word(row) == "silent" for row in group.rows)))
         )
         health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
@@ -245,7 +249,7 @@ class _Round:
         groups = {
             gid: group
             for gid, group in health.groups.items()
-            if gid in told.members | {0} or gid not in self._start.retired
+            if gid == 0 or gid in told.members or gid not in self._start.retired
         }
         answering = running(row for group in health.groups.values() for row in group.rows)
         claim = {row["gid"] for row in answering if row["gid"] and any(one[1] == "serving" for one in row["shards"])}
@@ -275,7 +279,7 @@ class _Round:
         denied: dict[str, str] = {}
         empty: dict[str, EmptyPeer] = {}
         with suppress(Denied):
-            for address, status in (await peer_statuses(self._rpc, new, PROBE_S, denied, empty)).items():
+            for address, status in (await peer_statuses(self._rpc, new, PROBE_S, denied, empty, held=True)).items():
                 self._cluster = self._cluster or status["cluster"]
                 if status["cluster"] == self._cluster:  # another cluster may have got an old address
                     self._note(address, status)
@@ -330,7 +334,7 @@ class _Round:
     def _members(self, gid: int) -> dict[int, str]:
         """The members of a group, each with its most likely address. If no peer tells them, they are those of the file,
         or as many as the controllers have addresses."""
-        listed = {peer: address for (group, peer), address in self._start.listed.items() if group == gid}
+        listed = self._listed.get(gid, {})
         answered = [peer_row(gid, peer, *answer, None) for peer, answer in self._answers.get(gid, {}).items()]
         if (told := members_told(answered)) is not None:
             return {member.peer: listed.get(member.peer) or member.address or "" for member in told}

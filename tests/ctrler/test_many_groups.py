@@ -1,0 +1,105 @@
+"""Three times the groups and shards cost about three times as much, not nine times."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.config_store import NEXT, pack_config, unpack_config
+from shardkv.ctrler.controller import MOVES_AT_ONCE
+from shardkv.ctrler.first_change import refuse_a_past
+from shardkv.ctrler.upgrade import TURNS, in_turns
+from shardkv.errors import Refused
+from shardkv.protocol import Code
+from shardkv.replies import ShardStatus
+from shardkv.tools.sim.cluster import SimCluster, start_cluster
+from shardkv.tools.sim.world import simulate
+from tests.measure import many_groups
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [many_groups.changes, many_groups.status])
+def test_calls_and_bytes_grow_with_the_size_and_not_with_its_square(steps):
+    small, large = (
+        simulate(partial(steps, groups=groups, shards=8 * groups), tcp=steps is many_groups.status)
+        for groups in (6, 18)
+    )
+    for name, cost in small.items():
+        assert cost.size > 0
+        assert large[name].calls <= 3.3 * cost.calls, name
+        assert large[name].size <= 4.5 * cost.size, name
+
+
+@pytest.mark.slow
+def test_more_shards_in_the_first_join_need_no_more_records():
+    async def records(world, shards):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=shards)
+        return (await cluster._controller().controller.store.get(NEXT)).version
+
+    assert simulate(partial(records, shards=16 * MOVES_AT_ONCE)) <= 3  # the post, and one for each group
+
+
+def test_the_first_join_is_cancelled_without_a_group_that_has_got_no_install():
+    async def body(world):
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=MOVES_AT_ONCE + 4)
+        cluster.store.start()
+        await cluster.start_group(1).wait_leader()
+        first, second = cluster._controller().controller, cluster._controller().controller
+
+        async def join():
+            with pytest.raises(Refused, match="cancelled"):
+                await first.join({gid: cluster._servers(gid) for gid in (1, 2)})
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(join)
+            await trio.sleep(5)
+            change = (await second.read_state()).running
+            assert change.installs == set(change.config.shards_of(1))
+            await second.cancel()
+        assert (await second.current())[0].shards == (1, 0) * 10
+
+    simulate(body, limit_s=200)
+
+
+async def test_a_peer_of_an_earlier_release_is_asked_for_all_shards():
+    class Group:
+        gid = 1
+
+        async def call(self, method, args, **options):
+            if args:
+                return [Code.BAD_REQUEST, "too many arguments"]
+            return [0, [list(ShardStatus(0, "serving", 5, None, 0, 0, 0, 0))]]
+
+    with pytest.raises(Refused, match="has had shards"):
+        await refuse_a_past(ShardConfig(1, (1,), {1: ("a",)}), [Group()], heard=[])
+
+
+def test_a_stored_configuration_is_parsed_once():
+    config = ShardConfig.initial().join({1: ["a"]})
+    assert unpack_config(pack_config(config)) is unpack_config(pack_config(config))
+
+
+@pytest.mark.parametrize("groups", [0, 3, TURNS, TURNS + 1, 400])
+async def test_many_groups_take_few_turns(groups, autojump_clock):
+    done = []
+
+    async def work(gid):
+        await trio.sleep(1)
+        done.append(gid)
+
+    await in_turns(range(groups), work)
+    assert sorted(done) == list(range(groups))
+    assert trio.current_time() <= TURNS
+
+
+async def test_the_first_group_that_fails_is_named(autojump_clock):
+    async def work(gid):
+        await trio.sleep(1000 - gid)
+        if gid >= 30:
+            raise Refused(f"group {gid}")
+
+    with pytest.raises(Refused, match="group 30"):
+        await in_turns(range(400), work)
