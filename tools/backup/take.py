@@ -107,12 +107,15 @@ class ClusterBackup:
         peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
         page, size = ShardPage(b"", b"", more=True), 0
         while page.more:
+            error = None
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._catch_up_soon, writer)
                     found = await self._page(peer, [ticket, index], page.last)
             except* (Refused, CodecError, StoreError, OSError) as errors:
-                raise leaves(errors)[0] from None
+                error = leaves(errors)[0]
+            if error is not None:
+                raise error
             if found is None:
                 return False
             page = found
