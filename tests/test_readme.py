@@ -100,7 +100,7 @@ def test_what_the_readme_says_works(tmp_path: Path) -> None:
     assert made and all(f"\n{line.split()[1]}:" in targets for line in made)  # run by .ci/run and test_setup
     lines = [line for line in lines if line not in made]
     assert any("peer kill" in line for line in lines) and any("inspect" in line for line in lines)
-    assert {"pytest test_crash.py", "pytest test_note.py", "python visits.py"} <= set(lines)
+    assert {"pytest -s test_crash.py", "pytest test_note.py", "python visits.py"} <= set(lines)
     shell = shell_in(tmp_path)
     for name, text in SAVED.findall(page):
         (tmp_path / name).write_text(text)

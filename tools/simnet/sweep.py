@@ -218,7 +218,7 @@ class Sweep:
         names = (", ".join(self._names), "the recoveries, each up to its first send")
         parts = [", and ".join(count.text(of) for count, of in zip(self._counts, names, strict=False))]
         parts[0] += f", in {self._plays} play{'s' * (self._plays != 1)}"
-        parts += [f"the test fails at {len(self.failures)}"] if self.failures else []
+        parts += [f"the test fails at {len(self.failures)} of them"] if self.failures else []
         parts += [f"it skips itself at {self._skipped}"] if self._skipped else []
         parts += ["stopped early"] if self._stopped else []
         return "; ".join([*parts, f"{', '.join([*sorted(self._gaps), 'points inside SQLite and LMDB'])} are not tried"])

@@ -289,7 +289,7 @@ def test_the_marker_reports_what_was_tried(tmp_path: Path) -> None:
     assert "5 failed, 2 passed, 1 skipped, 1 xfailed in" in said, said
     for line in (
         "test_passes[any]: 2 of 2 points of a, in 10 plays; points inside SQLite and LMDB are not tried\n",
-        "test_fails: 2 of 2 points of a, in 7 plays; the test fails at 1;",
+        "test_fails: 2 of 2 points of a, in 7 plays; the test fails at 1 of them;",
         "\n2:kept  a crashes in write, at test_suite.py:9 (write)\n    AssertionError: it is empty\n",
         "A failure at a crash point is not shrunk",
         "test_fails_anyway: no point was tried: the test fails before any crash of the sweep\n",
@@ -341,7 +341,7 @@ async def test_second(world):
 @pytest.mark.slow
 def test_maxfail_and_a_time_out_stop_a_sweep(tmp_path: Path) -> None:
     said = suite(tmp_path, STOPPED, "--maxfail", "2")
-    assert "2 of 9 points of a (a sample of 5, by the seed), in 2 plays; the test fails at 2; stopped early" in said, (
+    assert "2 of 9 points of a (a sample of 5, by the seed), in 2 plays; the test fails at 2 of them; stopped early" in said, (
         said
     )
     assert "are not tried; for all: --sim-points all\n" in said
