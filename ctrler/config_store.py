@@ -17,7 +17,7 @@ The keys are text. The values are CBOR arrays that begin with the format's versi
     restoring         see `shardkv.ctrler.first_change`
 
 * The shards in `next` are those that their target groups may already serve. A shard is added before the first INSTALL
-  is sent for it; one that is created empty may be added with an earlier shard of its group. `cancelled` is a `Cancel`.
+  is sent for it, and after its probe. Many that are created empty are added together. `cancelled` is a `Cancel`.
   Both only grow, and no shard is added after the change was cancelled.
 * A change writes its records in this order: `next`, `config/<num>`, `request/...`, `current`, `cleaned`. A crash can
   interrupt it anywhere. Each step may be repeated.

@@ -21,7 +21,7 @@ decides for the whole change, and all others follow it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from hashlib import blake2b
@@ -584,7 +584,7 @@ class Controller:
     async def _carry_out(self, state: ConfigState, change: Change) -> ChangeOutcome:
         old, num = state.current, change.config.num
         moves = await self._moves(old, change.config)
-        stored = _StoredChange(self, state, moves)
+        stored = _StoredChange(self, state)
         mover = Mover(change, stored, self._note_step, self._now, self._page_bytes, self._level())
         is_repair = self.repairs().of(num) is not None
         if is_repair:
@@ -596,6 +596,11 @@ class Controller:
             moves = []
         if change.cancelled:
             await self._skip_lost_versions(change, moves)
+        elif len(empty := [move for move in moves if move.source is None]) > MOVES_AT_ONCE:
+            # Each record has the whole configuration, so these shards share one. Probe them first: a target that refuses
+            # the probe of a recorded shard would also refuse to withdraw it, and the change could not be cancelled.
+            await self._for_each(empty, mover.probe)
+            stored.expect_installs(move.shard for move in empty)
         stay = await self._for_each(moves, mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}
@@ -928,17 +933,17 @@ class Controller:
 class _StoredChange:
     """The running change in the store; see `shardkv.ctrler.moves.StoredChange`."""
 
-    def __init__(self, controller: Controller, state: ConfigState, moves: Sequence[Move] = ()) -> None:
+    def __init__(self, controller: Controller, state: ConfigState) -> None:
         assert state.running is not None, "no change runs"
         self._controller = controller
         self._state = state
         self._change = state.running
         self._asked: set[int] = set()
         self._turn = trio.Lock()
-        self._empty: dict[int, list[int]] = {}
-        for shard, source, _ in moves if len(moves) > MOVES_AT_ONCE else ():  # fewer share their records anyway
-            if source is None:
-                self._empty.setdefault(self._change.config.shards[shard], []).append(shard)
+
+    def expect_installs(self, shards: Iterable[int]) -> None:
+        """These shards are probed. The next record names them, too."""
+        self._asked.update(shards)
 
     async def _read(self) -> None:
         """Read the change again. Raises `ChangeOver` if it has ended, and `ChangeOutdated` if it was cancelled since
@@ -968,11 +973,8 @@ class _StoredChange:
             await self._read()
 
     async def record_install(self, shard: int) -> None:
-        """See `StoredChange`. Shards that arrive while a record is written share the next one.
-
-        Each record has the whole configuration. So the empty shards of a group are recorded with its first shard: from then
-        on a cancel needs this group's answer anyway."""
-        self._asked.update((shard, *self._empty.pop(self._change.config.shards[shard], ())))
+        """See `StoredChange`. Shards that arrive while a record is written share the next one."""
+        self._asked.add(shard)
         async with self._turn:
             while shard not in self._change.installs:
                 change = self._change._replace(installs=self._change.installs | self._asked)

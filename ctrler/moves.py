@@ -114,7 +114,7 @@ cancelled, if no INSTALL was sent."""
 KEEP_S = 5.0
 """How long a group is asked to serve its old shards again. After this the change ends without its answer."""
 LOSS_S = 5.0
-"""If an operator accepts the loss of writes, how long the target is still asked for its answer."""
+"""If an operator accepts the loss of writes, how long the target is still asked for its answer: once, for all its shards."""
 
 
 # --- errors, groups, moves -------------------------------------------------------------------------------------------
@@ -263,14 +263,25 @@ class Mover:
         self._sources: dict[int, ShardGroup] = {}
         self._frozen: dict[int, tuple[Callable[[], float], float]] = {}
         """For shards with keys that expire: a clock, and what it showed at the reply to the freeze."""
+        self._probed: dict[int, bytes | None] = {}
+        self._lost: set[int] = set()
+        """The targets that were silent for `LOSS_S`."""
+
+    async def probe(self, move: Move) -> None:
+        """Take only the first step of a move that has a target. `move` continues from there. Raises like `move`."""
+        assert move.target is not None
+        self._probed[move.shard] = await self._work_on(move, self._probe(move.target, move.shard))
 
     async def move(self, move: Move) -> bool:
         """Move one shard. Returns True if the target has it in the end, False if it stays at its source. Raises
         `ChangeOver`, `ChangeOutdated`, `UnexpectedReply`."""
         if move.source is not None:
             self._sources[move.shard] = move.source
+        return await self._work_on(move, self._take_back(move) if self.change.cancelled else self._hand_over(move))
+
+    async def _work_on(self, move: Move, work: Awaitable[T]) -> T:
         try:
-            return await (self._take_back(move) if self.change.cancelled else self._hand_over(move))
+            return await work
         except UnexpectedReply:
             for group in (move.source, move.target):
                 if group is not None:
@@ -284,7 +295,7 @@ class Mover:
         if move.target is None:
             assert move.source is not None
             return await self._freeze(move.source, shard, NOBODY, ()) is not None
-        position = await self._probe(move.target, shard)
+        position = self._probed.pop(shard) if shard in self._probed else await self._probe(move.target, shard)
         if position is None:
             return True
         if move.source is None:
@@ -306,9 +317,11 @@ class Mover:
         if move.shard in self.change.installs:
             withdrawn = None
             accepted = self.change.cancelled is Cancel.ACCEPT_LOSS
-            with trio.move_on_after(LOSS_S if accepted else float("inf")):
-                withdrawn = await self._withdraw(move.target, move.shard)
+            if move.target.gid not in self._lost:
+                with trio.move_on_after(LOSS_S if accepted else float("inf")):
+                    withdrawn = await self._withdraw(move.target, move.shard)
             if withdrawn is None:
+                self._lost.add(move.target.gid)
                 return False  # the same: another controller may have got an answer
             if withdrawn.code is Code.INSTALLED:
                 return True

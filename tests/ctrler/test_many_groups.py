@@ -39,7 +39,7 @@ def test_more_shards_in_the_first_join_need_no_more_records():
         cluster = await start_cluster(world, ctrl_peers=1, groups=2, replicas=1, shards=shards)
         return (await cluster._controller().controller.store.get(NEXT)).version
 
-    assert simulate(partial(records, shards=16 * MOVES_AT_ONCE)) <= 3  # the post, and one for each group
+    assert simulate(partial(records, shards=16 * MOVES_AT_ONCE)) == 2  # the post, and one for all shards
 
 
 def test_the_first_join_is_cancelled_without_a_group_that_has_got_no_install():
@@ -57,9 +57,9 @@ def test_the_first_join_is_cancelled_without_a_group_that_has_got_no_install():
             nursery.start_soon(join)
             await trio.sleep(5)
             change = (await second.read_state()).running
-            assert change.installs == set(change.config.shards_of(1))
+            assert not change.installs  # all probes come first
             await second.cancel()
-        assert (await second.current())[0].shards == (1, 0) * 10
+        assert (await second.current())[0].shards == (0,) * 20
 
     simulate(body, limit_s=200)
 
