@@ -341,8 +341,9 @@ async def test_second(world):
 @pytest.mark.slow
 def test_maxfail_and_a_time_out_stop_a_sweep(tmp_path: Path) -> None:
     said = suite(tmp_path, STOPPED, "--maxfail", "2")
-    assert "2 of 9 points of a (a sample of 5, by the seed), in 2 plays; the test fails at 2 of them; stopped early" in said, (
-        said
-    )
+    assert (
+        "2 of 9 points of a (a sample of 5, by the seed), in 2 plays; the test fails at 2 of them; stopped early"
+        in said
+    ), said
     assert "are not tried; for all: --sim-points all\n" in said
     assert "The sweep was stopped at 1:lost: Failed: Timeout" in said, said
