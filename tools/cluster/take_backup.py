@@ -9,11 +9,13 @@ from random import SystemRandom
 
 from shardkv.client.api import make_client
 from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import Routing
+from shardkv.config import NOBODY
 from shardkv.errors import Refused
-from shardkv.protocol import Method
+from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.replies import controllers_in
+from shardkv.replies import code_in, controllers_in
 from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
 from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
 from shardkv.tools.cluster.peer_calls import controller_client, network
@@ -52,8 +54,7 @@ async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float,
         raise Refused("there is nothing to back up: no group has joined the cluster")
     if strangers := set(without) - routing.addresses.keys():
         fail(f"--without {min(strangers)}: no such group is a member", USAGE)
-    owners = zip(routing.current.shards, config.shards, strict=True)
-    missing = frozenset(shard for shard, gids in enumerate(owners) if not set(gids).isdisjoint(without))
+    missing = await _left_out(rpc, routing, set(without), deadline_s)
     if len(missing) == len(config.shards):
         fail("--without: no shard is left to back up", USAGE)
     tokens = await client.tokens(deadline_s=deadline_s)
@@ -61,3 +62,18 @@ async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float,
     groups = config.groups or routing.current.groups
     shape = len(controllers_in(info)), len(groups), max(map(len, groups.values()))
     return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens, missing)
+
+
+async def _left_out(rpc: RpcClient, routing: Routing, without: set[int], deadline_s: float) -> frozenset[int]:
+    """The shards of these groups. One that moves from or to such a group is saved if its other group serves it."""
+    others = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in routing.addresses.items()}
+    missing = set()
+    for shard in range(len(routing.current.shards)):
+        owners = {routing.owner(shard, ahead=False), routing.owner(shard, ahead=True)}
+        if owners & without:
+            missing.add(shard)
+            for gid in owners - without - {NOBODY}:
+                reply = await others[gid].call(Method.SCAN, [shard, b"", b"\0", 1, 1], deadline_s=deadline_s)
+                if code_in(reply) is Code.OK:
+                    missing.remove(shard)
+    return frozenset(missing)

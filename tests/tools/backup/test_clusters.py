@@ -14,6 +14,7 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.config import shard_of
 from shardkv.peer.replica import wall_ms
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup.file import open_backup
@@ -269,3 +270,19 @@ async def test_no_imported_peer_serves_before_it_has_its_floor(tmp_path):
         await new.up(Layout())
         async with shardkv.connect(new.folder) as kv:
             assert min([await kv.put(key, b"w") for key in "abcd"]) > highest + (1 << 40)
+
+
+async def test_a_backup_without_a_group_has_the_shards_that_only_wait_to_move_there(tmp_path):
+    keys = {b"k%d" % number: b"v" for number in range(20)}
+    async with ended(tmp_path / "c") as cluster:
+        at = ("--dir", cluster.folder)
+        await do("up", "--detach", "--ctrl-peers", 1, "--groups", 2, "--replicas", 1, "--shards", 2, *at)
+        async with shardkv.connect(cluster.folder) as kv:
+            await kv.put_many(keys, check=True)
+        served = (await do("ctrl", "query", "--json", *at))["shards"].index(2)
+        await do("peer", "kill", "server-1-0", *at)
+        await do("ctrl", "leave", 2, "--deadline", 1, *at, code=4)
+        await do("backup", tmp_path / "b", "--without", 1, *at)
+    await do("restore", tmp_path / "b", "--folder", tmp_path / "f")
+    async with shardkv.open(tmp_path / "f") as kv:
+        assert {row.key async for row in kv.scan()} == {key for key in keys if shard_of(key, 2) == served}
