@@ -7,6 +7,7 @@ frames    the frames of backups and exports
 file      the file of a backup: its writer and its reader
 take      write a cluster to a backup
 spool     the keys of a backup, in any number of shards
+runs      lists of pages in a temporary file
 sorter    pages of rows, sorted into shards in a temporary file
 source    shards from an old copy, which a `Mover` reads as if a group had frozen them
 """

@@ -162,7 +162,7 @@ def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextM
     from shardkv.tools.cluster.settings import read_manifest
 
     manifest = read_manifest(folder)
-    return open_source(source, shards if manifest is None else manifest.shards)
+    return open_source(source, shards if manifest is None else manifest.shards, folder)
 
 
 async def _until_told(cluster: Any) -> None:

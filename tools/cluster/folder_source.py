@@ -2,8 +2,8 @@
 
 The folder plays the source of a change in which each shard moves to its first group (`shardkv.ctrler.moves`). It has
 the number of the first configuration. When the controllers make that configuration, they find its shards installed.
-So the keys keep their versions, their expiry and the numbers of their changes. They are sorted into the shards in a
-temporary file (`shardkv.tools.backup.sorter`).
+So the keys keep their versions, their expiry and the numbers of their changes. For several shards they are sorted in a
+temporary file (`shardkv.tools.backup.sorter`), when they are first wanted. `up` has it on the disk of the new cluster.
 
 **The rule**: all this can be repeated until everything is copied, but only with the same keys. So `cluster.toml` has
 their hash until then."""
@@ -13,6 +13,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import cached_property
 from pathlib import Path
 from random import SystemRandom
 
@@ -41,8 +42,9 @@ class FolderSource:
     """The keys of a folder, in the shards of a cluster: `OldShards` for a `ShardSource`."""
 
     def __init__(self, view: ReadTxn, sorter: Sorter) -> None:
-        """`sorter` is empty, and has as many shards as the cluster. Raises `StoreError`."""
+        """`sorter` is empty, and has as many shards as the cluster."""
         self.shards = sorter.shards
+        self._view = view
         self._sorter = sorter
         machine = KvMachine()
         record = machine.record(view, 0)
@@ -51,24 +53,33 @@ class FolderSource:
             record = record._replace(time_ms=time_at_start(machine, view, time.time_ns() // 1_000_000))
         self._record = record
         self._opened = time.monotonic()
-        self._sort(view)
 
-    def _sort(self, view: ReadTxn) -> None:
-        scope, after = scope_of(0, self._record), b""
-        while entries := read_page(view, scope, after, MAX_PAGE_BYTES, with_sessions=False).entries:
+    def _folder_page(self, after: bytes, max_bytes: int) -> Page:
+        return read_page(self._view, scope_of(0, self._record), after, max_bytes, with_sessions=False)
+
+    @cached_property
+    def _sorted(self) -> Sorter:
+        """Checks and counts all rows. A single shard is in order in the folder, so it is not stored. Raises `StoreError`."""
+        sorter, after = self._sorter, b""
+        while entries := self._folder_page(after, MAX_PAGE_BYTES).entries:
             try:
                 rows, _, after = checked_page(entries, after, 0, 1)
             except CodecError as error:
                 raise StoreError(f"the folder's keys are damaged: {error}") from error
-            for shard, part in self._sorter.split(HashedPage(entries, rows, rows.hashes()), 0, 1):
-                self._sorter.add(shard, 0, part)
-        self._sorter.merge()
+            for shard, part in sorter.split(HashedPage(entries, rows, rows.hashes()), 0, 1):
+                if self.shards == 1:
+                    sorter.count(shard, part)
+                else:
+                    sorter.add(shard, 0, part)
+        sorter.merge()
+        return sorter
 
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
         """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
-        fits its floor."""
+        fits its floor. Raises `StoreError`."""
+        self.summary(0)  # sort before the copies begin: they would all wait for it, and share its error
         config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
         await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
@@ -77,8 +88,9 @@ class FolderSource:
 
     def summary(self, shard: int) -> Summary:
         """See `OldShards`."""
+        summary = self._sorted.summary(shard)
         record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
-        return self._sorter.summary(shard)._replace(
+        return summary._replace(
             changes=record.changes,
             removed=record.removed,
             time_ms=record.time_ms and record.time_ms + since_ms,
@@ -87,18 +99,19 @@ class FolderSource:
 
     def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
         """See `OldShards`."""
-        return self._sorter.page(shard, after, max_bytes)
+        return self._folder_page(after, max_bytes) if self.shards == 1 else self._sorted.page(shard, after, max_bytes)
 
 
 @contextmanager
-def open_source(folder: Path, shards: int) -> Iterator[FolderSource]:
+def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Iterator[FolderSource]:
     """Open a folder for a cluster with so many shards. Nobody else can write to it meanwhile. Raises `Refused` if it
-    is no store, `Unavailable` if it is in use, and `StoreError`."""
+    is no store, `Unavailable` if it is in use, and `StoreError`. The temporary file is in the folder `cluster`, which must
+    exist when keys are read."""
     if not is_store(folder):
         raise Refused(f"{folder} is not a folder that shardkv.open has made")
     engine = open_folder(folder)
     try:
-        with engine.read() as view, closing(Sorter(shards)) as sorter:
+        with engine.read() as view, closing(Sorter(shards, folder=cluster)) as sorter:
             yield FolderSource(view, sorter)
     finally:
         engine.close()

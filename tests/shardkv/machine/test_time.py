@@ -361,6 +361,6 @@ def test_a_correction_is_no_downtime_of_a_folder(
         machine.set_by_s = step_s
     machine.suspended_s = HOUR_S / 2
     with open_source(tmp_path, 1) as source:
-        assert (expires_ms - source._summaries[0].time_ms) / 1000 == pytest.approx(HOUR_S / 2, abs=60)
+        assert (expires_ms - source.summary(0).time_ms) / 1000 == pytest.approx(HOUR_S / 2, abs=60)
     with shardkv.open_sync(tmp_path) as kv:
         assert kv.ttl("k") == pytest.approx(HOUR_S / 2, abs=60)

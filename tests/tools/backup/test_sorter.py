@@ -1,12 +1,15 @@
 """Pages come out of a spool in order and within their limits, however they went in."""
 
 from contextlib import closing
+from random import Random
 
 import pytest
 
+from shardkv.config import shard_of
 from shardkv.machine.versioned import encode_row
 from shardkv.protocol import MAX_COPY_ROWS, MAX_PAGE_BYTES, decode_entries, encode_entries
-from shardkv.tools.backup import sorter
+from shardkv.store.engine import CannotOpen
+from shardkv.tools.backup import runs, sorter
 from shardkv.tools.backup.spool import Spool
 from tests.tools.backup.test_file import WALL_MS, made, of_shard, reader, rows_of, write_shard
 
@@ -68,4 +71,45 @@ def test_only_a_few_runs_are_in_memory_at_once(monkeypatch):
 def test_only_the_shards_that_are_wanted_are_kept(old):
     with spool_of(SMALL, old, 3, 100, only={1}) as spool:
         assert rows_of(spool, 1) == of_shard(SMALL, 1, 3)
-        assert spool._db.execute("SELECT DISTINCT shard FROM pages").fetchall() == [(1,)]
+        assert spool._file.size < size_in_backup(SMALL) / 2
+
+
+def size_in_backup(rows):
+    return len(encode_entries([(b"\0" + key, row) for key, row in rows.items()]))
+
+
+@pytest.mark.parametrize(
+    ("count", "key_bytes", "value_bytes", "old", "new", "factor"),
+    [
+        (6000, 100, 10, 1, 16384, 1.2),
+        (300, 16, 8300, 12, 16384, 1.01),
+        (6000, 16, 100, 12, 12, 1.01),
+        (6000, 16, 100, 40, 1, 1.01),
+        (6000, 16, 100, 12, 5, 1.01),
+    ],
+)
+def test_the_temporary_file_is_about_as_large_as_the_backup(
+    monkeypatch, count, key_bytes, value_bytes, old, new, factor
+):
+    monkeypatch.setattr(runs, "IN_MEMORY_BYTES", 1)
+    rng = Random(1)
+    rows = {rng.randbytes(key_bytes): encode_row(1, bytes(value_bytes)) for _ in range(count)}
+    with spool_of(rows, old, new, 100) as spool:
+        assert size_in_backup(rows) < spool._file._file.seek(0, 2) < factor * size_in_backup(rows)
+        shards = {shard_of(key, new) for key in rows}
+        assert {key: row for shard in shards for key, row in rows_of(spool, shard)} == rows
+
+
+def test_reading_on_does_not_begin_at_the_first_page_again(monkeypatch):
+    read, pages = [], runs.RunFile.pages
+    monkeypatch.setattr(runs.RunFile, "pages", lambda *args: (read.append(one) or one for one in pages(*args)))
+    with spool_of(SMALL, 1, 1, 10) as spool:
+        sent = len(list(pages_of(spool, 0, 300)))
+    assert sent > 250 and len(read) < 3 * sent
+
+
+def test_a_file_that_cannot_be_made_is_an_error_with_advice(monkeypatch, tmp_path):
+    monkeypatch.setattr(runs, "IN_MEMORY_BYTES", 1)
+    entry = (b"\0k", encode_row(1, b""))
+    with closing(runs.RunFile(tmp_path / "gone")) as file, pytest.raises(CannotOpen, match=r"make room in .*gone"):
+        file.append(runs.Run(), encode_entries([entry]), 1, entry)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +18,8 @@ import shardkv
 from shardkv.client.lock import SURE
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Code, Install, InstallChunk, Method, unpack_summary
-from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.backup import runs
+from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
 from shardkv.tools.cluster.folder_source import open_source
 from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
@@ -131,6 +133,25 @@ async def test_a_key_does_not_live_longer_because_its_folder_was_closed(
     assert box.do(InstallChunk(0, 1, b"", entries)) == [0, last]
     assert box.do(Install(0, 1, unpack_summary(summary))) == [0]
     assert box.get(b"session") == [Code.NO_KEY]
+
+
+@pytest.mark.parametrize("shards", [1, 12])
+def test_keys_are_sorted_only_if_needed_and_on_the_disk_of_the_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shards: int
+) -> None:
+    keys = sorted(b"key-%d" % number for number in range(50))
+    with shardkv.open_sync(tmp_path / "notes") as kv:
+        kv.put_many(dict.fromkeys(keys, b"1"))
+    cluster, folders, make = tmp_path / "c", [], tempfile.TemporaryFile
+    monkeypatch.setattr(runs, "IN_MEMORY_BYTES", 1)
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda **options: folders.append(options["dir"]) or make(**options))
+    with open_source(tmp_path / "notes", shards, cluster) as source:
+        assert not folders
+        cluster.mkdir()
+        pages = [rows for shard in range(shards) for rows in checked_rows(source, shard, shards)]
+        assert sorted(key for rows in pages for key in rows.keys) == keys
+        assert sum(source.summary(shard).rows for shard in range(shards)) == len(keys)
+        assert folders == ([] if shards == 1 else [str(cluster)]) and not list(cluster.iterdir())
 
 
 # --- shardkv lock ----------------------------------------------------------------------------------------------------

@@ -1,0 +1,112 @@
+"""Runs of pages in a temporary file. The file has no name, so it is gone when the process ends.
+
+A run is a linked list of *extents*: a header of 22 bytes, and then a page or a part of one. So there is no index, neither in
+memory nor on disk. New pages fill the extents of those that were taken out, so a merge needs next to no more space. The file
+is made only when the pages outgrow `IN_MEMORY_BYTES`.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from struct import Struct
+from tempfile import SpooledTemporaryFile
+
+from shardkv.machine.pages import Page
+from shardkv.store.engine import CannotOpen
+
+IN_MEMORY_BYTES = 8 << 20
+MAX_FREE_EXTENTS = 1 << 16
+"""More are forgotten, so that memory stays bounded."""
+END = -1
+"""The offset that follows the last extent of a run."""
+
+_NEXT = Struct("<q")
+_HEADER = Struct("<qIIIH")
+"""The offset of the next extent, and the size of this one's data. Then the page's rows, or 0 if the page goes on in the next
+extent. Then where the page has its last position, and the length of that."""
+
+
+@dataclass(slots=True)
+class Run:
+    """The offsets of its first and its last extent."""
+
+    first: int = END
+    last: int = END
+
+
+def _usual_folder() -> str:
+    """/var/tmp comes before /tmp, which is often in memory."""
+    folders = (os.environ.get("SQLITE_TMPDIR", ""), os.environ.get("TMPDIR", ""), "/var/tmp", "/usr/tmp", "/tmp")
+    return next((one for one in folders if os.access(one, os.W_OK | os.X_OK) and Path(one).is_dir()), ".")
+
+
+class RunFile:
+    """A file in `folder`, by default in TMPDIR or /var/tmp. Raises `CannotOpen` if that has no room. `size` is its length."""
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self.size = 0
+        self._advice = "set TMPDIR" if folder is None else f"make room in {folder}"
+        self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(folder or _usual_folder()))  # noqa: SIM115
+        self._free: deque[tuple[int, int]] = deque(maxlen=MAX_FREE_EXTENTS)
+
+    def _failed(self, error: OSError) -> CannotOpen:
+        return CannotOpen(f"the keys cannot be sorted in a temporary file ({error.strerror or error}): {self._advice}")
+
+    def append(self, run: Run, entries: bytes, rows: int, last: tuple[bytes, bytes]) -> None:
+        """Add a page that has so many rows, at least one. `last` is its last entry."""
+        position, payload = last
+        last_at = entries.rindex(position, 0, len(entries) - len(payload))
+        file, rest = self._file, memoryview(entries)
+        try:
+            while rest:
+                offset, size = self._extent(len(rest))
+                if run.last == END:
+                    run.first = offset
+                else:
+                    file.seek(run.last)
+                    file.write(_NEXT.pack(offset))
+                file.seek(offset)
+                file.write(_HEADER.pack(END, size, rows if size == len(rest) else 0, last_at, len(position)))
+                file.write(rest[:size])
+                run.last, rest = offset, rest[size:]
+            file.flush()
+        except OSError as error:
+            raise self._failed(error) from error
+
+    def _extent(self, wanted: int) -> tuple[int, int]:
+        """The offset and size of an extent for at most so many bytes."""
+        if not self._free:
+            offset, self.size = self.size, self.size + _HEADER.size + wanted
+            return offset, wanted
+        offset, size = self._free.pop()
+        if size > wanted + _HEADER.size:
+            self._free.append((offset + _HEADER.size + wanted, size - wanted - _HEADER.size))
+        return offset, min(size, wanted)
+
+    def pages(self, offset: int, *, take: bool = False) -> Iterator[tuple[Page, int, int]]:
+        """The pages of a run from this offset on, each with its count of rows and the offset of the next one. With `take`
+        their space is free once they are read."""
+        parts: list[bytes] = []
+        while offset != END:
+            try:
+                self._file.seek(offset)
+                following, size, rows, last_at, length = _HEADER.unpack(self._file.read(_HEADER.size))
+                parts.append(self._file.read(size))
+            except OSError as error:
+                raise self._failed(error) from error
+            if take:
+                self._free.append((offset, size))
+            offset = following
+            if rows:
+                entries, parts = b"".join(parts), []
+                yield Page(entries, entries[last_at : last_at + length]), rows, offset
+
+    def close(self) -> None:
+        """Remove the file."""
+        with suppress(OSError):  # it tries again what `append` could not write
+            self._file.close()
