@@ -153,9 +153,10 @@ def _number(data: bytes, at: int, end: int, kind: bytes) -> int:
         return -2
 
 
-_QUOTED = re.compile(rb"""\\(.)|'([^']*+)'|"((?:[^"\\]++|\\.)*+)["]""")
-_WORD = re.compile(rb"""(?:[^\s'"\\]++|\\.|'[^']*+'|"(?:[^"\\]++|\\.)*+")++""")
-_LINE = re.compile(rb"(?:\s++|%b)*+" % _WORD.pattern)
+# Atomic groups, since Python before 3.11.5 gets a possessive repeat of a group wrong.
+_QUOTED = re.compile(rb"""\\(.)|'([^']*+)'|"((?>(?:[^"\\]++|\\.)*))["]""")
+_WORD = re.compile(rb"""(?>(?:[^\s'"\\]++|\\.|'[^']*+'|"(?>(?:[^"\\]++|\\.)*)")+)""")
+_LINE = re.compile(rb"(?>(?:\s++|%b)*)" % _WORD.pattern)
 _ESCAPED = re.compile(rb'\\(["\\])')
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import redis
 import trio
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
@@ -97,6 +97,7 @@ def test_a_line_is_not_read_letter_by_letter() -> None:
 
 
 @given(st.text("a \r'\"\\", max_size=12))
+@example("\\\\'")
 def test_quotes_are_as_in_a_shell(line: str) -> None:
     try:
         wanted = [word.encode() for word in shlex.split(line)]
