@@ -596,11 +596,12 @@ class Controller:
             moves = []
         if change.cancelled:
             await self._skip_lost_versions(change, moves)
-        elif len(empty := [move for move in moves if move.source is None]) > MOVES_AT_ONCE:
+        elif len(moves) > MOVES_AT_ONCE and all(move.source is None for move in moves):
             # Each record has the whole configuration, so these shards share one. Probe them first: a target that refuses
             # the probe of a recorded shard would also refuse to withdraw it, and the change could not be cancelled.
-            await self._for_each(empty, mover.probe)
-            stored.expect_installs(move.shard for move in empty)
+            # Not beside shards that move: a frozen one would wait for these probes.
+            await self._for_each(moves, mover.probe)
+            stored.expect_installs(move.shard for move in moves)
         stay = await self._for_each(moves, mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}
