@@ -63,6 +63,9 @@ class Installer:
         self._config = config
         self._deadline_s = deadline_s
         self._steps: dict[int, MoveStep] = {}
+        self._tell: Callable[[str], None] = lambda line: None
+        self._short: set[int] = set()
+        """The groups that have said that they have no space."""
         self._mover = Mover(Change(config), self, self._note, trio.current_time, page_bytes, level)
 
     async def install(self, shard: int, source: ShardGroup, target: ShardGroup) -> None:
@@ -76,7 +79,7 @@ class Installer:
         self, source: ShardGroup, targets: Mapping[int, ShardGroup], tell: Callable[[str], None] = lambda line: None
     ) -> None:
         """All shards, some at a time. `tell` gets a line for each. Raises as `install`."""
-        waiting = enumerate(self._config.shards)
+        waiting, self._tell = enumerate(self._config.shards), tell
 
         async def work() -> None:
             for shard, gid in waiting:
@@ -98,6 +101,9 @@ class Installer:
             self._steps.pop(shard, None)
         else:
             self._steps[shard] = step
+            if step.step.endswith("no space") and step.gid not in self._short:
+                self._short.add(step.gid)
+                self._tell(f"group {step.gid} is short of disk space: the copy waits until there is more")
 
     async def check(self, group: ShardGroup) -> None:
         """See `StoredChange`. Raises `Unavailable` at the deadline."""

@@ -4,12 +4,15 @@ from contextlib import closing
 from random import Random
 
 import pytest
+import trio
 
 from shardkv.config import shard_of
 from shardkv.machine.versioned import encode_row
-from shardkv.protocol import MAX_COPY_ROWS, MAX_PAGE_BYTES, decode_entries, encode_entries
+from shardkv.protocol import MAX_COPY_ROWS, MAX_PAGE_BYTES, Code, decode_entries, encode_entries
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup import runs, sorter
+from shardkv.tools.backup.restore import Installer, first_config
+from shardkv.tools.backup.source import NoKeys, ShardSource
 from shardkv.tools.backup.spool import Spool
 from tests.tools.backup.test_file import WALL_MS, made, of_shard, reader, rows_of, write_shard
 
@@ -113,3 +116,20 @@ def test_a_file_that_cannot_be_made_is_an_error_with_advice(monkeypatch, tmp_pat
     entry = (b"\0k", encode_row(1, b""))
     with closing(runs.RunFile(tmp_path / "gone")) as file, pytest.raises(CannotOpen, match=r"make room in .*gone"):
         file.append(runs.Run(), encode_entries([entry]), 1, entry)
+
+
+async def test_a_copy_that_waits_for_space_says_so_once(autojump_clock):
+    class Full:
+        gid, addresses = 1, ("here",)
+
+        async def command(self, command, **_):
+            return [int(Code.NO_SPACE)]
+
+    told = []
+    with trio.move_on_after(30):
+        await Installer(first_config(2, {1: ["here"]}, 1)).install_all(
+            ShardSource(NoKeys(), None), {1: Full()}, told.append
+        )
+    assert [line for line in told if "space" in line] == [
+        "group 1 is short of disk space: the copy waits until there is more"
+    ]
