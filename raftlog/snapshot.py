@@ -410,7 +410,7 @@ class SnapshotReceiver:
 
         def job(txn: WriteTxn) -> None:
             for table, its in groupby(rows, itemgetter(0)):
-                slot.on(txn).put_rows(table, [row[1:] for row in its], append=True)
+                slot.on(txn)._put_rows(table, [row[1:] for row in its], append=True)
 
         def done(_: None) -> None:
             self.busy = False

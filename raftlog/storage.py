@@ -514,9 +514,9 @@ class SlotWriteTxn(SlotReadTxn):
         """See `WriteTxn.put`."""
         self._write.put(self._names[table], key, payload, append=append)
 
-    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """See `WriteTxn.put_rows`."""
-        self._write.put_rows(self._names[table], rows, append=append)
+    def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn._put_rows`."""
+        self._write._put_rows(self._names[table], rows, append=append)
 
     def delete(self, table: str, key: bytes) -> bool:
         """See `WriteTxn.delete`."""

@@ -99,12 +99,9 @@ class WriteTxn(ReadTxn, Protocol):
         is raised."""
         ...
 
-    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+    def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """`put` for each (key, payload), at a fraction of the cost. No key may occur twice. After an error, some may be
-        stored.
-
-        :meta private:
-        """
+        stored."""
         ...
 
     def delete(self, table: str, key: bytes) -> bool:

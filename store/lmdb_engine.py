@@ -203,8 +203,8 @@ class _WriteTxn(_Txn):
         if not self._txn.put(key, seal(table, key, payload), append=append, db=db):
             raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last one")
 
-    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """See `WriteTxn.put_rows`."""
+    def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn._put_rows`."""
         db = self._db(table)
         if self._long or any(len(payload) > _SHORT_BYTES or not 0 < len(key) <= MAX_KEY_BYTES for key, payload in rows):
             for key, payload in rows:  # with long records, the calls are a small part of the cost

@@ -258,8 +258,8 @@ class MemoryWriteTxn(MemoryReadTxn):
                 raise StoreError(f"append to {table!r}: key {key.hex()} is not above the last, {last[0].hex()}")
         self._put(table, key, seal(table, key, payload))
 
-    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """See `WriteTxn.put_rows`."""
+    def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn._put_rows`."""
         self._table(table)
         for key, payload in rows:
             self.put(table, key, payload, append=append)

@@ -260,8 +260,8 @@ class Overlay:
         except KeyError:
             raise self._no_table(table) from None
 
-    def put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
-        """See `WriteTxn.put_rows`."""
+    def _put_rows(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTxn._put_rows`."""
         layer = self._layers(table)[0]
         if append or not all(0 < len(key) <= MAX_KEY_BYTES for key, _ in rows):
             for key, payload in rows:
@@ -307,7 +307,7 @@ class Overlay:
                     else:
                         rows.append((key, payload))
                 if rows:
-                    txn.put_rows(table, rows)
+                    txn._put_rows(table, rows)
 
         return job
 

@@ -185,6 +185,6 @@ def _check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> No
 
 def store_rows(txn: WriteTxn, scope: bytes, rows: Rows) -> None:
     """Write rows that the scope does not have yet. The caller adds them to the shard's record."""
-    txn.put_rows(ROWS, list(zip([scope + key for key in rows.keys], rows.payloads, strict=True)))
+    txn._put_rows(ROWS, list(zip([scope + key for key in rows.keys], rows.payloads, strict=True)))
     for key, payload in rows.expiring():
         txn.put(EXPIRY, expiry_key(scope, key, payload), b"")

@@ -83,9 +83,9 @@ def test_an_append_that_is_not_above_the_last_key_is_refused_and_all_of_it_undon
 @pytest.mark.parametrize("key", [u64(256), u64(257), u64(1), b"", b"\xff" * 600])
 def test_rows_are_refused_for_one_key_that_a_put_would_refuse(engine: Engine, key: bytes, size: int) -> None:
     with engine.write() as txn:
-        txn.put_rows("a", [(u64(255), b""), (u64(256), b"x" * size)], append=True)
+        txn._put_rows("a", [(u64(255), b""), (u64(256), b"x" * size)], append=True)
     with pytest.raises(StoreError, match=r"append|a key of"), engine.write() as txn:
-        txn.put_rows("a", [(u64(257), b"x" * size), (key, b"not"), (u64(258), b"")], append=True)
+        txn._put_rows("a", [(u64(257), b"x" * size), (key, b"not"), (u64(258), b"")], append=True)
     assert content(engine, "a") == {u64(255): b"", u64(256): b"x" * size}
 
 

@@ -59,7 +59,9 @@ def write_step(txn: WriteTxn, step: Step) -> Any:
                 txn.put(table, key, payload, append=True)
             return last
         case "fill", table, first, count, payload:
-            return txn.put_rows(table, [(number.to_bytes(2, "big"), payload) for number in range(first, first + count)])
+            return txn._put_rows(
+                table, [(number.to_bytes(2, "big"), payload) for number in range(first, first + count)]
+            )
         case "delete", table, key:
             return txn.delete(table, key)
         case "delete_range", table, start, stop, limit:
@@ -178,7 +180,7 @@ class Model:
     def put(self, table: str, key: bytes, payload: bytes, *, append: bool = False) -> None:
         self.tables[table][key] = payload
 
-    def put_rows(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
+    def _put_rows(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
         self.tables[table].update(rows)
 
     def delete(self, table: str, key: bytes) -> bool:
