@@ -54,10 +54,13 @@ class Sweep:
             raise RuntimeError(f"the {change} plays differently with the same seed")
 
     def _ended(self, result: Play | str) -> None:
-        """A fork must not let Trio shut down: that would spoil the epoll object which all forks share."""
+        """A fork must not let Trio shut down: that would spoil the epoll object which all forks share. And the first process
+        must wait for its forks before: one of them could take the event that wakes Trio for its end."""
         if self._answer is not None:
             os.write(self._answer, json.dumps(["", result] if isinstance(result, str) else [result.told, ""]).encode())
             os._exit(0)
+        while self._forks:
+            self._collect()
 
     def _choose(self, moments: Sequence[str]) -> str | None:
         while self._left and self._left[0].moment == len(moments):

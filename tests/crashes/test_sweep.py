@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
 from tests.test_readme import ROOT
 
@@ -60,3 +61,12 @@ def test_steps_in_the_wrong_order_are_found_only_by_a_crash(bug: str, at: str, w
     assert len(BUGS) == 3
     said = crashes("--bug", bug, "--victims", "all", "--at", at, "--first", code=1)
     assert wrong in said and f"--seed 1 --bug {bug}\n" in said
+
+
+def test_no_fork_runs_when_trio_shuts_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fork shares Trio's epoll object. If it took the last wake-up, the sweep would hang."""
+    played = sweep.Sweep([], [], jobs=2, failed=lambda crash, wrong: True)
+    played._forks.append((sweep.Crash("all", 1), 0, 0))
+    monkeypatch.setattr(played, "_collect", played._forks.popleft)
+    played._ended("the play is over")
+    assert not played._forks
