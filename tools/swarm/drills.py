@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 import trio
@@ -28,19 +29,28 @@ COPIES_MAX = 12
 """More copies in this time are too many. A controller that pauses makes four, and two may be at work."""
 
 
-async def _create(cluster: SimCluster, key: str) -> None:
+async def create(cluster: SimCluster, key: str) -> None:
     """Write a key once. Where shards remember few sessions, the first attempt may end with `Maybe`."""
     client = cluster.client()
-    while not await _has(cluster, key):
+    while not await has(cluster, key):
         with suppress(Maybe, VersionMismatch):
             await client.put(key, RIGHT_VALUE, 0)
 
 
-async def _has(cluster: SimCluster, key: str) -> bool:
+async def has(cluster: SimCluster, key: str) -> bool:
+    """Whether the key is as `create` has written it."""
     try:
         return (await cluster.client().get(key)).value == RIGHT_VALUE
     except NoKey:
         return False
+
+
+def has_shard(group: SimGroup, shard: int, state: State) -> bool:
+    """Whether a peer of the group has the shard in this state."""
+    return any(
+        isinstance(peer.machine, VersionedMachine) and peer.machine.record(peer.node.view, shard).state is state
+        for peer in group.peers.values()
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +70,7 @@ class Scene:
         targets = [gid for gid in self.alive if gid in config.groups and gid != config.shards[shard]]
         if not targets:
             return None
-        await _create(self.cluster, "drill")
+        await create(self.cluster, "drill")
         return shard, self.rng.choice(targets)
 
 
@@ -77,7 +87,7 @@ async def copy_wrong_pages(scene: Scene) -> bool:
         await trio.sleep(WRONG_PAGES_S)
         assert len(ledger.copies) <= COPIES_MAX, f"a shard was copied {len(ledger.copies)} times in {WRONG_PAGES_S} s"
         ledger.wrong_pages = False
-    assert await _has(scene.cluster, "drill"), "a wrong row was installed"
+    assert await has(scene.cluster, "drill"), "a wrong row was installed"
     return True
 
 
@@ -100,7 +110,7 @@ async def cancel_a_waiting_change(scene: Scene) -> bool:
         nursery.start_soon(cancel)
         with suppress(Refused):
             await scene.controller.move(*move)
-    assert await _has(scene.cluster, "drill")
+    assert await has(scene.cluster, "drill")
     target.start(*up)
     return True
 
@@ -113,7 +123,7 @@ async def restore_beside(scene: Scene) -> bool:
     old = scene.cluster
     if not isinstance(old.store, SimGroup):
         return False
-    await _create(old, "drill")
+    await create(old, "drill")
     new = old._start_copy("restored")
     for group in new._raft_groups():
         await group.wait_leader(float("inf"))
@@ -122,9 +132,9 @@ async def restore_beside(scene: Scene) -> bool:
     controller = new._controller().controller
     for gid, group in new._groups.items():
         await controller.report(gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True)))
-    assert await _has(new, "drill"), "the restored cluster has lost a write"
-    await _create(new, "drill restored")
-    assert not await _has(old, "drill restored"), "the restored cluster wrote into the old one"
+    assert await has(new, "drill"), "the restored cluster has lost a write"
+    await create(new, "drill restored")
+    assert not await has(old, "drill restored"), "the restored cluster wrote into the old one"
     for group in new._raft_groups():
         group.crash()
     return True
@@ -140,13 +150,7 @@ async def switch_a_source_off(scene: Scene) -> bool:
         return False
     source, second = scene.cluster.group(config.shards[shard]), scene.cluster.group(others[0])
     up = sorted(source.peers)
-
-    def second_has(state: State) -> bool:
-        return any(
-            isinstance(peer.machine, VersionedMachine) and peer.machine.record(peer.node.view, shard).state is state
-            for peer in second.peers.values()
-        )
-
+    second_has = partial(has_shard, second, shard)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scene.controller.move, shard, second._gid)
         await second._world._until(lambda: second_has(State.SERVING), 0.001)

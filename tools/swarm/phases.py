@@ -11,7 +11,8 @@ from functools import partial
 
 import trio
 
-from shardkv.tools.swarm import downtime, half_working, lost_leader, members, operations, outage, rebuilding
+from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.swarm import bad_moments, downtime, half_working, lost_leader, members, operations, outage, rebuilding
 from shardkv.tools.swarm.backups import Backups
 from shardkv.tools.swarm.clients import SwarmClient
 from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
@@ -100,20 +101,28 @@ def _lost_leader(calm: Calm) -> Steps:
         calm.nemesis.happened(lost_leader.PHASE)
 
 
-def _half_working(calm: Calm) -> Steps:
-    """All earlier peers are paused for good: their heartbeats would cost more than the drills. So a later phase needs a
+async def _alone(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
+    """All earlier peers are paused for good: their heartbeats would cost more than the drill. So a later phase needs a
     cluster of its own."""
+    await trio.sleep(0.001)  # a peer that was started in this moment has no tasks yet that a pause could hold
+    for name, host in world.net.hosts.items():
+        if name.startswith("server") and host.alive and not host.paused:
+            host.pause()
+    await drill()
+
+
+def _half_working(calm: Calm) -> Steps:
     world = calm.nemesis.world
-
-    async def drill(what: str) -> None:
-        await trio.sleep(0.001)  # a peer that was started in this moment has no tasks yet that a pause could hold
-        for name, host in world.net.hosts.items():
-            if name.startswith("server") and host.alive and not host.paused:
-                host.pause()
-        await half_working.play_half_working(world, what)
-
     for what in half_working.half_working_of(calm.nemesis.shape):
-        yield f"a group goes on when {what}", partial(drill, what)
+        yield f"a group goes on when {what}", partial(_alone, world, partial(half_working.play_half_working, world, what))
+        calm.nemesis.happened(what)
+
+
+def _bad_moment(calm: Calm) -> Steps:
+    world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
+    if what := bad_moments.moment_of(calm.nemesis.shape):
+        drill = partial(bad_moments.play_moment, world, what, hosts, strict=calm.ledger.strict)
+        yield f"a cluster goes on when {what}", partial(_alone, world, drill)
         calm.nemesis.happened(what)
 
 
@@ -126,6 +135,7 @@ PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _members,
     _lost_leader,
     _half_working,
+    _bad_moment,
 )
 """In this order."""
 

@@ -1,0 +1,23 @@
+"""The drills with events at the worst moment, without the rest of a seed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from itertools import count
+
+import pytest
+
+from shardkv.tools.sim.world import simulate
+from shardkv.tools.swarm.bad_moments import MOMENTS, moment_of, play_moment
+from shardkv.tools.swarm.shape import draw
+
+
+@pytest.mark.parametrize("what", MOMENTS)
+def test_a_cluster_gets_through_each_drill(what: str) -> None:
+    simulate(partial(play_moment, what=what, hosts=count(1)), seed=1, limit_s=40)
+
+
+def test_many_seeds_have_each_drill() -> None:
+    seeds_with = Counter(moment_of(draw(seed)) for seed in range(300))
+    assert min(seeds_with[what] for what in MOMENTS) >= 8

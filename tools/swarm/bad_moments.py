@@ -1,0 +1,191 @@
+"""Drills in which a usual event comes at the worst moment. Random faults hit these moments once in hundreds of seeds.
+
+A drill has a small cluster of its own, without controller peers: those would finish a change before its moment has come.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from itertools import count
+
+import trio
+
+from shardkv.ctrler.config_store import NEXT, ConfigStore
+from shardkv.errors import Maybe, VersionMismatch
+from shardkv.machine.shards import State
+from shardkv.raftlog.limits import NodeLimits
+from shardkv.replies import Versioned
+from shardkv.tools.cuts import between
+from shardkv.tools.sim.cluster import SimCluster
+from shardkv.tools.sim.disk import DiskConditions
+from shardkv.tools.sim.world import SimWorld, sub_rng
+from shardkv.tools.swarm.drills import THREE_GROUPS, Scene, create, has, has_shard
+from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
+from shardkv.tools.swarm.shape import Shape
+from shardkv.tools.watchers_and_holders import Watcher, flood, replace_item
+
+TTL_S = 1.0
+
+
+async def _a_move(scene: Scene) -> tuple[int, int]:
+    move = await scene.prepare_move()
+    assert move is not None, "the cluster has two groups"
+    return move
+
+
+async def cancel_after_the_install(scene: Scene) -> None:
+    """A controller dies when the target serves a shard, and its change is cancelled. The source must not serve it again."""
+    move = await _a_move(scene)
+    first, target = scene.cluster._controller(), scene.cluster.group(move[1])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(first.controller.move, *move)
+        await target._world._until(partial(has_shard, target, move[0], State.SERVING), 0.001)
+        first.host.alive = False
+        nursery.cancel_scope.cancel()
+    await scene.controller.cancel()
+    await scene.controller.init_controller()
+    assert await has(scene.cluster, "drill")
+
+
+class _SlowPost:
+    """A `ConfigStore` whose first post of a change lasts until `meanwhile` is done. If the post `arrives`, its reply is
+    late. Otherwise it is lost, and a client without a session sends it again."""
+
+    def __init__(self, store: ConfigStore, meanwhile: Callable[[], Awaitable[None]], *, arrives: bool) -> None:
+        self._store = store
+        self._meanwhile = meanwhile
+        self._arrives = arrives
+        self._posted = False
+
+    async def get(self, key: str, *, newest: bool = True) -> Versioned:
+        """See `ConfigStore`."""
+        return await self._store.get(key, newest=newest)
+
+    async def put(self, key: str, value: bytes, version: int) -> int:
+        """See `ConfigStore`."""
+        if key != NEXT or self._posted:
+            return await self._store.put(key, value, version)
+        self._posted = True
+        if self._arrives:
+            version = await self._store.put(key, value, version)
+            await self._meanwhile()
+            return version
+        await self._meanwhile()
+        try:
+            return await self._store.put(key, value, version)
+        except VersionMismatch as error:
+            raise Maybe("the first attempt may have changed the version") from error
+
+
+async def overtake_a_controller(scene: Scene, *, arrives: bool) -> None:
+    """While a controller posts a move, another one moves the shard there and back. If the post has arrived, the groups
+    must refuse the late steps of the first. If not, it must notice that, and post again."""
+    shard, target = await _a_move(scene)
+    source = (await scene.controller.current())[0].shards[shard]
+
+    async def there_and_back() -> None:
+        if not arrives:
+            await scene.controller.move(shard, target)
+        await scene.controller.move(shard, source)
+
+    slow = scene.cluster._controller().controller
+    slow.store = _SlowPost(slow.store, there_and_back, arrives=arrives)
+    num = await slow.move(shard, target)
+    config, _ = await scene.controller.current()
+    assert arrives or config.shards[shard] == target, f"a lost post counts as change {num}, and has moved nothing"
+    assert await has(scene.cluster, "drill")
+
+
+async def move_before_an_expiry(scene: Scene) -> None:
+    """A key moves, and nobody writes it again. It must expire at its new group."""
+    move, kv = await _a_move(scene), scene.cluster.client()
+    await kv.put("{drill}expires", b"", ttl=TTL_S)
+    await scene.controller.move(*move)
+    while await kv.get("{drill}expires", default=None) is not None:
+        await trio.sleep(0.2)
+
+
+async def flood_behind_a_watcher(scene: Scene) -> None:
+    """While a watcher is away, a key changes, and then more others than a peer remembers. It must learn of that key."""
+    kv, watcher = scene.cluster.client(), Watcher()
+    for flooded in (False, True):
+        await replace_item(kv, scene.rng)
+        if flooded:
+            await flood(kv)
+        watcher.connect(kv)
+        await watcher.catch_up(kv)
+
+
+async def snapshot_before_a_flush(scene: Scene) -> None:
+    """A follower gets a snapshot while its last write is only in memory. Nothing of that may get into the new state."""
+    cluster = scene.cluster
+    config = (await scene.controller.current())[0]
+    group = cluster.group(config.servers_of(config.shard_of("drill"))[0])
+    number = await group.wait_leader(float("inf"))
+    leader = group.peers[number].node
+    follower = group.peers[scene.rng.choice(sorted(group.peers.keys() - {number}))]
+    node = follower.node
+
+    async def caught_up() -> None:
+        commit = leader.core.state.commit
+        await group._world._until(lambda: node.rsm.applied.index >= commit, 0.01)
+
+    await caught_up()
+    node.limits = replace(node.limits, flush_idle_s=60.0)
+    node.maintenance.due = None
+    await create(cluster, "{drill}before")
+    await caught_up()
+    with group._world.cut(between([follower.host.name], group.names.values())):
+        leader.limits = replace(leader.limits, log_bytes=1, keep_bytes=0)
+        await create(cluster, "{drill}after")
+        while leader.core.state.sendable_after <= node.core.state.log.last.index:
+            await trio.sleep(0.05)
+    await caught_up()
+    for peer in group.peers.values():
+        scene.ledger.hashed(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
+
+
+MOMENTS: dict[str, Callable[[Scene], Awaitable[object]]] = {
+    "a change is cancelled after its install": cancel_after_the_install,
+    "a controller is overtaken after its post": partial(overtake_a_controller, arrives=True),
+    "a controller is overtaken before its post": partial(overtake_a_controller, arrives=False),
+    "a key expires after its move": move_before_an_expiry,
+    "a watcher returns after thousands of writes": flood_behind_a_watcher,
+    "a snapshot comes before a flush": snapshot_before_a_flush,
+    **THREE_GROUPS,
+}
+
+
+def moment_of(shape: Shape) -> str:
+    """The drill of a world, or "". Worlds over TCP cost enough without one."""
+    return "" if shape.tcp else sub_rng(shape.seed, "trait", "bad moment").choice(list(MOMENTS))
+
+
+async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: bool = True) -> None:
+    """Play a drill, in a world whose network is reliable. `hosts` numbers its clients. See `Ledger` for `strict`."""
+    rng, ledger = world.rng("bad moment"), Ledger(exactly_once=True, strict=strict)
+    world._disk_conditions = DiskConditions()
+    cluster = SimCluster(
+        world,
+        store="kvsrv",
+        replicas=3 if MOMENTS[what] is snapshot_before_a_flush else rng.choice((1, 1, 3)),
+        shards=rng.choice((1, 4)),
+        limits=NodeLimits(behind_bytes=0),
+        machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
+    )
+    cluster._hosts = hosts
+    gids = [1, 2, 3] if what in THREE_GROUPS else [1, 2]
+    for group in (cluster.store, *map(cluster.group, gids)):
+        group.names = {peer: f"{host}-moment" for peer, host in group.names.items()}
+    cluster.store.start()
+    for group in cluster._raft_groups():
+        group._watched, group._controllers = False, cluster.store._addresses
+        group.start()
+    controller = cluster._controller().controller
+    await controller.init_config({gid: cluster._servers(gid) for gid in gids})
+    await MOMENTS[what](Scene(cluster, controller, ledger, gids, rng))
+    for group in cluster._raft_groups():
+        for _, error in group._died:
+            raise error
