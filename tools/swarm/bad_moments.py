@@ -12,20 +12,38 @@ from itertools import count
 
 import trio
 
+from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.config_store import NEXT, ConfigStore
 from shardkv.errors import Maybe, VersionMismatch
 from shardkv.machine.shards import State
+from shardkv.protocol import Code, Freeze, Method, encode_command
 from shardkv.raftlog.limits import NodeLimits
-from shardkv.replies import Versioned
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.types import LEVEL
+from shardkv.replies import Versioned, code_in
 from shardkv.tools.cuts import between
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.disk import DiskConditions
+from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, sub_rng
-from shardkv.tools.swarm.drills import THREE_GROUPS, Scene, create, has, has_shard
+from shardkv.tools.swarm.drills import (
+    THREE_GROUPS,
+    Scene,
+    cancel_a_waiting_change,
+    copy_wrong_pages,
+    create,
+    has,
+    has_shard,
+)
+from shardkv.tools.swarm.faults import damaged_in_need
 from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
-from shardkv.tools.swarm.shape import Shape
+from shardkv.tools.swarm.nemesis import Nemesis
+from shardkv.tools.swarm.old_copy import OldCopy
+from shardkv.tools.swarm.shape import Shape, draw
 from shardkv.tools.watchers_and_holders import Watcher, flood, replace_item
 
+GIDS = 71, 72, 73
+"""No other group of a world has these numbers, so its `watch` can check these, too."""
 TTL_S = 1.0
 
 
@@ -33,6 +51,19 @@ async def _a_move(scene: Scene) -> tuple[int, int]:
     move = await scene.prepare_move()
     assert move is not None, "the cluster has two groups"
     return move
+
+
+async def _roles(scene: Scene) -> tuple[SimGroup, int, int]:
+    """The group that has the drill's keys, its leader, and a follower."""
+    config, _ = await scene.controller.current()
+    group = scene.cluster.group(config.shards[config.shard_of("drill")])
+    leader = await group.wait_leader(float("inf"))
+    return group, leader, scene.rng.choice(sorted(group.peers.keys() - {leader}))
+
+
+def _nemesis(scene: Scene) -> Nemesis:
+    world = scene.cluster._world
+    return Nemesis(world, scene.cluster, draw(world.seed), [], [])
 
 
 async def cancel_after_the_install(scene: Scene) -> None:
@@ -103,8 +134,11 @@ async def move_before_an_expiry(scene: Scene) -> None:
     move, kv = await _a_move(scene), scene.cluster.client()
     await kv.put("{drill}expires", b"", ttl=TTL_S)
     await scene.controller.move(*move)
-    while await kv.get("{drill}expires", default=None) is not None:
-        await trio.sleep(0.2)
+    await trio.sleep(TTL_S + 0.5)
+    gone = False
+    with trio.move_on_after(1.0):
+        gone = await kv.get("{drill}expires", default=None) is None
+    assert gone, "a key that has moved does not expire"
 
 
 async def flood_behind_a_watcher(scene: Scene) -> None:
@@ -121,11 +155,8 @@ async def flood_behind_a_watcher(scene: Scene) -> None:
 async def snapshot_before_a_flush(scene: Scene) -> None:
     """A follower gets a snapshot while its last write is only in memory. Nothing of that may get into the new state."""
     cluster = scene.cluster
-    config = (await scene.controller.current())[0]
-    group = cluster.group(config.servers_of(config.shard_of("drill"))[0])
-    number = await group.wait_leader(float("inf"))
-    leader = group.peers[number].node
-    follower = group.peers[scene.rng.choice(sorted(group.peers.keys() - {number}))]
+    group, number, other = await _roles(scene)
+    leader, follower = group.peers[number].node, group.peers[other]
     node = follower.node
 
     async def caught_up() -> None:
@@ -147,13 +178,60 @@ async def snapshot_before_a_flush(scene: Scene) -> None:
         scene.ledger.hashed(group._gid, peer.node.rsm.applied, peer.node.rsm.state_hash())
 
 
-MOMENTS: dict[str, Callable[[Scene], Awaitable[object]]] = {
+async def put_back_behind_a_write(scene: Scene) -> None:
+    """A follower starts from a copy of its disks that lacks a write. It must notice that, and be filled again."""
+    group, _, peer = await _roles(scene)
+    copy = OldCopy(_nemesis(scene), group, peer)
+    await create(scene.cluster, "drill")
+    await trio.sleep(group._config.heartbeat_s)
+    assert await copy.put_back(), "the peer was not put back"
+    await group._world._until(lambda: group.peers[peer].node.core.state.electable, 0.05)
+    copy.filled()
+
+
+async def damage_the_only_copy(scene: Scene) -> None:
+    """Only the leader and one follower have a write. The leader crashes, and the follower's entry is damaged."""
+    group, _, peer = await _roles(scene)
+    await create(scene.cluster, "{drill}before")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(damaged_in_need, _nemesis(scene), group, peer, 0.2)
+        await trio.sleep(0.01)
+        await create(scene.cluster, "drill")
+    assert await has(scene.cluster, "drill"), "a write is lost"
+
+
+async def freeze_as_a_write(scene: Scene) -> None:
+    """A client sends the freeze that the next change would send, to the leader that would take it. It must be refused."""
+    shard, target = await _a_move(scene)
+    config, _ = await scene.controller.current()
+    source, host = scene.cluster.group(config.shards[shard]), scene.cluster._client_host()
+    host.role = Role.WRITE
+    freeze = Freeze(shard, config.num + 1, target, scene.cluster._servers(target), level=LEVEL)
+    caller = GroupCaller(source._world.net.rpc(host), source._gid, source._addresses, rng=scene.rng)
+    reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
+    assert code_in(reply) is not Code.OK, f"group {source._gid} took a freeze as a write"
+    assert await has(scene.cluster, "drill")
+
+
+Moment = Callable[[Scene], Awaitable[object]]
+
+THREE_PEERS: dict[str, Moment] = {
+    "a snapshot comes before a flush": snapshot_before_a_flush,
+    "a follower is put back behind a write": put_back_behind_a_write,
+    "the only copy of a write is damaged": damage_the_only_copy,
+}
+"""These need groups of three."""
+
+MOMENTS: dict[str, Moment] = {
     "a change is cancelled after its install": cancel_after_the_install,
     "a controller is overtaken after its post": partial(overtake_a_controller, arrives=True),
     "a controller is overtaken before its post": partial(overtake_a_controller, arrives=False),
     "a key expires after its move": move_before_an_expiry,
     "a watcher returns after thousands of writes": flood_behind_a_watcher,
-    "a snapshot comes before a flush": snapshot_before_a_flush,
+    "a writer sends a freeze": freeze_as_a_write,
+    "wrong pages are copied without controller peers": copy_wrong_pages,
+    "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
+    **THREE_PEERS,
     **THREE_GROUPS,
 }
 
@@ -170,19 +248,17 @@ async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: 
     cluster = SimCluster(
         world,
         store="kvsrv",
-        replicas=3 if MOMENTS[what] is snapshot_before_a_flush else rng.choice((1, 1, 3)),
+        replicas=3 if what in THREE_PEERS else rng.choice((1, 1, 3)),
         shards=rng.choice((1, 4)),
         limits=NodeLimits(behind_bytes=0),
         machine_of=lambda shards, gid: WatchedMachine(shards, gid, ledger),
     )
     cluster._hosts = hosts
-    gids = [1, 2, 3] if what in THREE_GROUPS else [1, 2]
-    for group in (cluster.store, *map(cluster.group, gids)):
-        group.names = {peer: f"{host}-moment" for peer, host in group.names.items()}
+    gids = list(GIDS[: 3 if what in THREE_GROUPS else 2])
+    cluster.store.names = {0: f"{cluster.store.names[0]}-moment"}
     cluster.store.start()
-    for group in cluster._raft_groups():
-        group._watched, group._controllers = False, cluster.store._addresses
-        group.start()
+    for gid in gids:
+        cluster.start_group(gid)
     controller = cluster._controller().controller
     await controller.init_config({gid: cluster._servers(gid) for gid in gids})
     await MOMENTS[what](Scene(cluster, controller, ledger, gids, rng))

@@ -581,7 +581,7 @@ async def heal_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     if chosen is None:
         return False
     group, peer = chosen
-    if rng.random() < 0.3 and await _damaged_in_need(nemesis, group, peer, seconds):
+    if rng.random() < 0.3 and await damaged_in_need(nemesis, group, peer, seconds):
         await _wait_until_whole(nemesis, group, peer)
         nemesis.mark("healed: log/entries, in need")
         return True
@@ -600,7 +600,7 @@ async def heal_a_record(nemesis: Nemesis, rng: Random, seconds: float) -> bool:
     return True
 
 
-async def _damaged_in_need(nemesis: Nemesis, group: SimGroup, peer: int, seconds: float) -> bool:
+async def damaged_in_need(nemesis: Nemesis, group: SimGroup, peer: int, seconds: float) -> bool:
     """Damage the last entry when it is needed most: a bare majority has it, and the leader of that majority crashes.
     The remaining peers are a majority, but must not elect a leader without this entry."""
     leaders = [leader for leader in group.leaders() if leader != peer]

@@ -12,7 +12,16 @@ from functools import partial
 import trio
 
 from shardkv.tools.sim.world import SimWorld
-from shardkv.tools.swarm import bad_moments, downtime, half_working, lost_leader, members, operations, outage, rebuilding
+from shardkv.tools.swarm import (
+    bad_moments,
+    downtime,
+    half_working,
+    lost_leader,
+    members,
+    operations,
+    outage,
+    rebuilding,
+)
 from shardkv.tools.swarm.backups import Backups
 from shardkv.tools.swarm.clients import SwarmClient
 from shardkv.tools.swarm.drills import DRILLS, THREE_GROUPS, Scene
@@ -114,7 +123,10 @@ async def _alone(world: SimWorld, drill: Callable[[], Awaitable[None]]) -> None:
 def _half_working(calm: Calm) -> Steps:
     world = calm.nemesis.world
     for what in half_working.half_working_of(calm.nemesis.shape):
-        yield f"a group goes on when {what}", partial(_alone, world, partial(half_working.play_half_working, world, what))
+        yield (
+            f"a group goes on when {what}",
+            partial(_alone, world, partial(half_working.play_half_working, world, what)),
+        )
         calm.nemesis.happened(what)
 
 

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
 from itertools import count
 
 import pytest
 
-from shardkv.tools.sim.world import simulate
+from shardkv.tools.sim.watch import Watch
+from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.bad_moments import MOMENTS, moment_of, play_moment
 from shardkv.tools.swarm.shape import draw
 
 
 @pytest.mark.parametrize("what", MOMENTS)
 def test_a_cluster_gets_through_each_drill(what: str) -> None:
-    simulate(partial(play_moment, what=what, hosts=count(1)), seed=1, limit_s=40)
+    async def body(world: SimWorld) -> None:
+        watch = world._watch = Watch()
+        await play_moment(world, what, count(1))
+        assert watch.steps
+
+    simulate(body, seed=1, limit_s=40)
 
 
 def test_many_seeds_have_each_drill() -> None:
