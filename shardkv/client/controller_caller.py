@@ -50,7 +50,8 @@ class ControllerCaller(GroupCaller):
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], *, rng: Random) -> None:
         super().__init__(rpc, 0, addresses, rng=rng)
-        self.peers: Callable[[], Sequence[tuple[int, str]]] = tuple
+        listed = addresses.others if isinstance(addresses, Contacts) else ()
+        self.peers: Callable[[], Sequence[tuple[int, str]]] = lambda: listed
         """Returns the group and the address of other peers of the cluster."""
         self.epoch = 0
         """The highest that a controller has told `ask_all`."""
@@ -248,6 +249,6 @@ def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
         return routing
 
     router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal, control.look)
-    listed = addresses.others if isinstance(addresses, Contacts) else ()
+    listed = control.peers()
     control.peers = lambda: list(dict.fromkeys((*router.peers(), *listed)))
     return router

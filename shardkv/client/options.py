@@ -11,7 +11,7 @@ from typing import (
     TypedDict,
 )
 
-from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, read_contact
+from shardkv.places import CA_FILE, DEFAULT_FOLDER, TOKEN_FILE, Contacts, read_contact
 from shardkv.raftlog.net.access import HIDDEN, Token, without_tokens
 from shardkv.raftlog.net.address import address_list
 from shardkv.raftlog.net.tls import caller_context
@@ -93,7 +93,7 @@ def _located(where: Where, options: Options) -> tuple[tuple[str, ...], Options]:
         raise TypeError(f"there is no option {unknown[0]!r}: the options are {', '.join(Options.__annotations__)}")
     folder = None
     try:
-        addresses = address_list(where)
+        addresses = where if isinstance(where, Contacts) else address_list(where)
     except ValueError:
         if not isinstance(where, str | os.PathLike):
             raise

@@ -108,7 +108,7 @@ def controller_client(rpc: RpcClient, controllers: Sequence[str]) -> ControllerC
     """The client of the controllers."""
     from shardkv.ctrler.api import ControllerClient
 
-    return ControllerClient(rpc, tuple(controllers))
+    return ControllerClient(rpc, controllers)
 
 
 class _IsEmpty(CallFailed):

@@ -16,7 +16,7 @@ import trio
 
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import GroupMembers, find_members
-from shardkv.places import MANIFEST_FILE, PEER_PREFIX
+from shardkv.places import MANIFEST_FILE, PEER_PREFIX, Contacts
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.tools.cluster.manifest import GroupSpec, Manifest, need_manifest, write_manifest
 from shardkv.tools.cluster.peer_calls import (
@@ -44,7 +44,8 @@ async def answering(rpc: RpcClient, manifest: Manifest, timeout_s: float = PROBE
 
 
 async def find_controllers(rpc: RpcClient, manifest: Manifest, timeout_s: float = POLL_S) -> tuple[str, ...]:
-    """Where to call the controllers. If none answers at the addresses of the file, those that other peers name come first."""
+    """Where to call the controllers. If none answers at the addresses of the file, those that other peers name come first.
+    A peer that has just started may not know them yet, so clients that get the result go on asking."""
 
     async def ask(address: str) -> None:
         if (status := await peer_status(rpc, address, timeout_s)) is not None and not status["gid"]:
@@ -53,13 +54,18 @@ async def find_controllers(rpc: RpcClient, manifest: Manifest, timeout_s: float 
     async with trio.open_nursery() as nursery:
         for address in manifest.controllers:
             nursery.start_soon(ask, address)
+    if nursery.cancel_scope.cancel_called:
+        return manifest.controllers
     named: list[str] = []
-    if not nursery.cancel_scope.cancel_called:
-        with suppress(Denied):  # the caller finds that out, too
-            gone = {gid for gid, group in manifest.groups.items() if not group.active}  # they may name old ones
-            found = await answering(rpc, manifest, timeout_s)
-            named = [at for status in found if status["gid"] not in gone for at in status["controllers"]]
-    return tuple(dict.fromkeys((*named, *manifest.controllers)))
+    gone = {gid for gid, group in manifest.groups.items() if not group.active}  # they may name old ones
+    with suppress(Denied):  # the caller finds that out, too
+        found = await answering(rpc, manifest, timeout_s)
+        named = [at for status in found if status["gid"] not in gone for at in status["controllers"]]
+    contacts = Contacts(dict.fromkeys((*named, *manifest.controllers)))
+    contacts.others = [
+        (gid, at) for gid in manifest.groups.keys() - gone - {0} for at in manifest.groups[gid].addresses
+    ]
+    return contacts
 
 
 async def find_routing(rpc: RpcClient, manifest: Manifest) -> tuple[tuple[str, ...], Routing | None]:

@@ -16,6 +16,7 @@ import trio
 from shardkv.peer.raft_replica import create_peer
 from shardkv.raftlog.types import LEVEL, NEAR
 from shardkv.store.engine import CannotOpen
+from shardkv.tools.cluster import present
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.peer_calls import controller_client, network, peer_status
 from shardkv.tools.cluster.peer_directory import as_on_disk, refuse_existing
@@ -227,6 +228,27 @@ def renew_the_controllers(site: Site, at: list[str]) -> None:
         site.serve(name)
     site.until_well(*living)
     assert set(json.loads(site.run("ctrl rebuild --json"))["shards"]) == {1, 2}
+    assert site.run("get color").strip() == "blue"
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_commands_go_on_asking_peers_that_do_not_know_the_controllers_yet(site, at, monkeypatch) -> None:
+    """The first answers of the peers are hidden, as if they had only just started."""
+    for name in site.manifest.names():
+        site.copy(name, site.first)
+        site.serve(name, "--new")
+    site.until_well(*site.manifest.names())
+    site.run("ctrl join 1")
+    desk = site.desk()
+    (desk / "cluster.toml").write_text((desk / "cluster.toml").read_text().replace(at[0], at[4]))
+
+    async def nobody(*_):
+        return []
+
+    monkeypatch.setattr(present, "answering", nobody)
+    shardkv("put color blue", desk)
+    assert json.loads(shardkv("ctrl query --json", desk))["shards"] == [1, 1]
     assert site.run("get color").strip() == "blue"
 
 
