@@ -36,6 +36,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.client.rest import Rest
 from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.errors import KvError, Unavailable
@@ -259,6 +260,7 @@ class Mover:
         self._now = now
         self._page = Window(page_bytes, FIRST_PAGE_BYTES)
         """How long a page may be. All shards share it, because their pages wait behind each other."""
+        self._rest = Rest()
         self._copies: dict[int, int] = {}
         self._sources: dict[int, ShardGroup] = {}
         self._frozen: dict[int, tuple[Callable[[], float], float]] = {}
@@ -516,7 +518,7 @@ class Mover:
     async def _copy_pages(self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes) -> bytes | None:
         """Copy the pages after `position`. The next page is read while one is written. Returns the position where the
         copy continues, or None if the target serves the shard already."""
-        pages, taken = trio.open_memory_channel[tuple[InstallChunk, float]](0)
+        pages, taken = trio.open_memory_channel[tuple[InstallChunk, float, bool]](0)
         reply: Reply | None = None
         problems: list[Exception] = []
 
@@ -526,7 +528,8 @@ class Mover:
                 while more:
                     began = trio.current_time()
                     page = await self._read(source, shard, after)
-                    await pages.send((InstallChunk(shard, self.num, after, page.entries), trio.current_time() - began))
+                    chunk = InstallChunk(shard, self.num, after, page.entries)
+                    await pages.send((chunk, trio.current_time() - began, page.busy))
                     after, more = page.last, page.more
 
         async def copy() -> None:
@@ -534,13 +537,16 @@ class Mover:
             while True:
                 self._begin_step(source, shard, "read")
                 try:
-                    chunk, read_s = await taken.receive()
+                    chunk, read_s, busy = await taken.receive()
                 except trio.EndOfChannel:
                     return
+                await self._rest.wait()
                 began = trio.current_time()
                 with noting_slow_bytes() as slow_at:
                     reply = await self._command(target, "copy", chunk)
                 self._page.took(len(chunk.entries), max(read_s, max(slow_at, default=began) - began))
+                if busy or reply.tick:
+                    self._rest.after(len(chunk.entries), began)
                 if reply.code not in (Code.OK, Code.RESUME, Code.INSTALLED):
                     raise self._unexpected(target, shard, "copy", reply)
                 if reply.code is not Code.OK:  # the copy continues at another position, or is complete

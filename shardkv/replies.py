@@ -425,11 +425,13 @@ class ShardStatus(NamedTuple):
 
 
 class ShardPage(NamedTuple):
-    """Some entries of a shard that moves, the position of the last one, and whether more follow."""
+    """Some entries of a shard that moves, the position of the last one, and whether more follow. `busy`: the peer asks for
+    a rest."""
 
     entries: bytes
     last: bytes
     more: bool
+    busy: bool = False
 
 
 class Holding(NamedTuple):
@@ -501,4 +503,4 @@ def shard_page_of(position: bytes, reply: Reply) -> ShardPage:
     _, entries, last, more = reply.fields
     if type(entries) is not bytes or type(last) is not bytes or type(more) is not bool or (more and last <= position):
         raise CodecError(f"not a page after {position!r:.60}")
-    return ShardPage(entries, last, more)
+    return ShardPage(entries, last, more, bool(reply.tick))

@@ -153,7 +153,7 @@ class _Host:
         without_group = Checker(self._not_for_the_group, about_peer, replica.failed)
         self._shards = None
         if isinstance(replica, RaftReplica) and settings.gid:
-            self._shards = ShardViews(replica.node, replica.machine, self._server.not_leader)
+            self._shards = ShardViews(replica.node, self._server)
         self._service = None if make_service is None else make_service(replica, self._server)
         self._port: TcpServer = TcpServer(
             settings.cluster,

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import Any
 
 import trio
 
+from shardkv.client.rest import REST_BYTES
 from shardkv.failures import Log
 from shardkv.machine.kv_machine import DUE, VersionedMachine
 from shardkv.machine.watches import Waiting, Watch, Watchers
@@ -39,15 +41,20 @@ from shardkv.raftlog.machine import (
 )
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.types import Shortage
-from shardkv.replies import code_in, quiet_position_in
+from shardkv.replies import code_in, quiet_position_in, reply_array
 from shardkv.store.engine import ReadTxn
 from shardkv.store.failpoints import failpoint
 
 REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 # Python 3.11 takes long to find the member of an enum.
-_GET, _WRITE, _MOVE = Method.GET, Method.WRITE, Method.MOVE
+_GET, _WRITE, _MOVE, _READ_SHARD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
 _READS, _READS_ANYWHERE, _WRITES, _WATCHES = Way.READ, Way.READ_ANYWHERE, Way.WRITE, Way.WATCH
+
+_OK, _WRONG_GROUP = int(Code.OK), int(Code.WRONG_GROUP)
+
+BUSY_CALLS, BUSY_MS = 32, 500
+"""A peer is busy with clients if it has served one to two times so many calls in this time: about 100 in a second."""
 
 _EXPIRE = own(encode_command(Expire()))
 
@@ -81,6 +88,21 @@ class GroupServer:
         """The requests that wait for a change. Run `watchers.run` beside the server."""
         self._after_expiry: list[tuple[Call, Callable[[Call], None]]] = []
         """The reads that wait for the EXPIRE under way, and how each is made again."""
+        self._served = 0
+        """Calls of clients. Those for a frozen shard do not count: they want the move to be fast."""
+        self._served_ms = (-inf, -inf)
+        """The last two times at which that was a multiple of `BUSY_CALLS`."""
+
+    def page_reply(self, reply: Any) -> Any:
+        """The reply for a page of a move or backup. If this peer is busy with clients, an OK asks the caller to rest."""
+        is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_MS
+        return [*items, 1] if is_busy and (items := reply_array(reply))[0] == _OK else reply
+
+    def _count(self, code: int) -> None:
+        if code != _WRONG_GROUP:
+            self._served += 1
+            if not self._served % BUSY_CALLS:
+                self._served_ms = self._served_ms[1], self.group.time_ms()
 
     def on_requests(self, requests: Sequence[Request]) -> None:
         """Handle a batch in order. See `RequestSink`."""
@@ -112,8 +134,13 @@ class GroupServer:
             try:
                 if found is DUE:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
+                elif type(found) is not list:
+                    call.reply(self._not_read(found))
+                elif anywhere:
+                    call.reply(self.page_reply(found) if call.method == _READ_SHARD else found)
                 else:
-                    call.reply(found if type(found) is list else self._not_read(found))
+                    self._count(found[0])
+                    call.reply(found)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 
@@ -195,7 +222,15 @@ class GroupServer:
         def reply(outcome: OperationOutcome) -> None:
             REPLY.reach(self.group)
             try:
-                call.reply(self.encode(outcome))
+                body = self.encode(outcome)
+                if call.method == _WRITE:
+                    if type(body) is bytes:
+                        self._count(body[1])  # the second byte of an encoded reply is its code
+                elif len(operation.command) < REST_BYTES:  # it may be a freeze of the shard that all clients use
+                    self._served_ms = (-inf, -inf)
+                elif not operation.client:
+                    body = self.page_reply(body)
+                call.reply(body)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 

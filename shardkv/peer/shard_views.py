@@ -10,17 +10,17 @@ open, so state/ grows. Therefore a view ends if nobody reads it, if it is old, a
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import trio
 
 from shardkv.machine import versioned
-from shardkv.machine.kv_machine import VersionedMachine, wrong_group
+from shardkv.machine.kv_machine import wrong_group
 from shardkv.machine.pages import ROW, read_page
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.peer.calls import Call
+from shardkv.peer.server import GroupServer
 from shardkv.protocol import (
     Code,
     Method,
@@ -62,12 +62,13 @@ class _View:
 
 
 class ShardViews:
-    """The views of one peer. `not_leader` makes the reply that names the leader."""
+    """The views of one peer."""
 
-    def __init__(self, node: Node, machine: VersionedMachine, not_leader: Callable[[int | None], list[Any]]) -> None:
+    def __init__(self, node: Node, server: GroupServer) -> None:
         self._node = node
-        self._machine = machine
-        self._not_leader = not_leader
+        self._machine = server.machine
+        self._not_leader = server.not_leader
+        self._page_reply = server.page_reply
         self._views: dict[bytes, _View] = {}
 
     def on_request(self, call: Call, tasks: trio.Nursery) -> None:
@@ -143,6 +144,6 @@ class ShardViews:
             return [int(Code.OK), *rows_page(view.txn, scope_of(view.shard, view.record), after, max_bytes)]
 
         def answer(found: Any) -> None:
-            call.reply(found if type(found) is list else error(Code.GONE))
+            call.reply(self._page_reply(found) if type(found) is list else error(Code.GONE))
 
         call.read(self._node, read, answer, anywhere=True, caller=call.request)  # it takes turns with scans

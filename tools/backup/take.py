@@ -14,6 +14,7 @@ from typing import IO, Any
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.client.rest import Rest
 from shardkv.client.router import GroupFinder, Router
 from shardkv.errors import Refused, Unavailable, leaves
 from shardkv.methods import TICKET_BYTES
@@ -49,6 +50,7 @@ class ClusterBackup:
         self._wall_ms = wall_ms
         self._deadline_s = deadline_s
         self._window = Window(page_bytes)
+        self._rest = Rest()
         self._progress = progress
         self._patience = trio.CancelScope()
         self._furthest = 0
@@ -107,7 +109,8 @@ class ClusterBackup:
         peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
         page, size = ShardPage(b"", b"", more=True), 0
         while page.more:
-            error = None
+            await self._rest.wait()
+            error, began = None, trio.current_time()
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._catch_up_soon, writer)
@@ -119,6 +122,8 @@ class ClusterBackup:
             if found is None:
                 return False
             page = found
+            if page.busy:
+                self._rest.after(len(page.entries), began)
             self._unwritten.append(page.entries)
             size += len(page.entries)
             if size > self._furthest:
@@ -146,7 +151,7 @@ class ClusterBackup:
             self._why = f"{peer.addresses[0]} has stopped showing it: {reply.why}"
             return None
         self._why = ""
-        page = shard_page_of(after, Reply(Code.OK, (None, *reply.fields)))
+        page = shard_page_of(after, Reply(Code.OK, (None, *reply.fields), reply.tick))
         self._window.took(len(page.entries), trio.current_time() - began)
         return page
 

@@ -452,7 +452,7 @@ class SimGroup:
         server = None
         if isinstance(machine, VersionedMachine):
             server = GroupServer(node, machine, self._address_of, methods=methods_of(self._gid))
-            server.extra = partial(self._for_a_backup, peer, ShardViews(node, machine, server.not_leader))
+            server.extra = partial(self._for_a_backup, peer, ShardViews(node, server))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests
             sink = _about_the_group(forming, partial(self._about_the_peer, peer), turn)
             host.serve(self._gid, Gate(self._guarded(sink, fatal), methods_of(self._gid)))
