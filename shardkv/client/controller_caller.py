@@ -144,13 +144,14 @@ class ControllerCaller(GroupCaller):
         not told its epoch are left out, or they would get the repeats of a call; the leader names the right ones. Raises
         `Unavailable` if new ones answer, but have no leader until the deadline."""
         self._old_s = FRESH_S  # no router looks for such a caller
-        if self._has_chosen or len(self.addresses) + len(self._unheard) == 1:
+        is_lost = bool(self.peers())  # the other peers may name old controllers and new ones
+        if self._has_chosen or (len(self.addresses) + len(self._unheard) == 1 and not is_lost):
             return
         limit_s = inf if deadline_s is None else deadline_s
         with trio.move_on_after(limit_s) as scope:
-            if await self.look(min(ALL_S, limit_s / 2)) is None and self.epoch:
+            if await self.look(min(ALL_S, limit_s / 2)) is None and (self.epoch or is_lost):
                 await self.first_routing(ALL_S)
-        if scope.cancelled_caught and self.epoch:
+        if scope.cancelled_caught and (self.epoch or is_lost):
             raise Unavailable(f"group 0 did not answer in {deadline_s:g} s; last: {self.why}")
         old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch} - {
             self.likely_leader

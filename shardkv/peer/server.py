@@ -98,6 +98,12 @@ class GroupServer:
         is_busy = self.group.time_ms() - self._served_ms[0] < BUSY_MS
         return [*items, 1] if is_busy and (items := reply_array(reply))[0] == _OK else reply
 
+    def _shard_page(self, call: Call, reply: list[Any]) -> Any:
+        _, _, after, _ = call.args
+        if not after:  # all clients may have used the shard that was frozen just now
+            self._served_ms = (-inf, -inf)
+        return self.page_reply(reply)
+
     def _count(self, code: int) -> None:
         if code != _WRONG_GROUP:
             self._served += 1
@@ -136,11 +142,11 @@ class GroupServer:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
                 elif type(found) is not list:
                     call.reply(self._not_read(found))
-                elif anywhere:
-                    call.reply(self.page_reply(found) if call.method == _READ_SHARD else found)
-                else:
+                elif not anywhere:
                     self._count(found[0])
                     call.reply(found)
+                else:
+                    call.reply(self._shard_page(call, found) if call.method == _READ_SHARD else found)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
                 call.fail(problem)
 
@@ -226,9 +232,7 @@ class GroupServer:
                 if call.method == _WRITE:
                     if type(body) is bytes:
                         self._count(body[1])  # the second byte of an encoded reply is its code
-                elif len(operation.command) < REST_BYTES:  # it may be a freeze of the shard that all clients use
-                    self._served_ms = (-inf, -inf)
-                elif not operation.client:
+                elif len(operation.command) >= REST_BYTES and not operation.client:
                     body = self.page_reply(body)
                 call.reply(body)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer

@@ -35,8 +35,8 @@ from shardkv.store.engine import ReadTxn
 
 IDLE_S = 15.0
 """A view ends after this time without a request."""
-AGE_S = 3600.0
-"""No view lasts longer."""
+AGE_S = 7200.0
+"""No view lasts longer. A backup may rest for half of it."""
 FLUSH_S = 8.0
 """How long a request waits for state/. Then its caller is told to ask again."""
 LOOK_S = 1.0

@@ -198,6 +198,18 @@ def test_a_client_with_an_old_file_finds_the_controllers_through_the_other_peers
     simulate(body)
 
 
+def test_controllers_that_other_peers_name_are_compared_before_a_call():
+    async def body(old, new):
+        contacts = Contacts(["gone"])
+        contacts.others = [(gid, old.group(gid)._addresses[0]) for gid in (2, 1)]
+        old.group(1)._controllers, old.group(2)._controllers = new.controllers, old.controllers
+        num = (await new.controller_client().query()).num
+        for seed in range(4):
+            assert (await api.ControllerClient(rpc_of(old), contacts, Random(seed)).query()).num == num
+
+    after_the_return(body)
+
+
 def test_old_controllers_that_were_down_at_the_first_call_get_no_later_one():
     async def body(old, new):
         old.store.crash()

@@ -40,7 +40,8 @@ async def test_a_short_page_needs_no_rest_and_a_stalled_one_no_long_rest(autojum
 
 
 async def move(cluster):
-    await cluster.controller_client().move(0, 2)
+    cluster._page_bytes = 2 * REST_BYTES
+    await cluster._controller().controller.move(0, 2)
 
 
 async def back_up(cluster):

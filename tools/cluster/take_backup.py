@@ -58,7 +58,7 @@ async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float,
     if len(missing) == len(config.shards):
         fail("--without: no shard is left to back up", USAGE)
     tokens = await client.tokens(deadline_s=deadline_s)
-    info = await GroupCaller(rpc, 0, controllers, rng=SystemRandom()).call(Method.PEER_INFO, [], deadline_s=deadline_s)
+    info = await client._group.call(Method.PEER_INFO, [], deadline_s=deadline_s)
     groups = config.groups or routing.current.groups
     shape = len(controllers_in(info)), len(groups), max(map(len, groups.values()))
     return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens, missing)

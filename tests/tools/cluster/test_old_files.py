@@ -250,6 +250,7 @@ def test_commands_go_on_asking_peers_that_do_not_know_the_controllers_yet(site, 
     shardkv("put color blue", desk)
     assert json.loads(shardkv("ctrl query --json", desk))["shards"] == [1, 1]
     assert site.run("get color").strip() == "blue"
+    shardkv(f"backup {desk / 'file.backup'}", desk)
 
 
 # --- without processes -----------------------------------------------------------------------------------------------
