@@ -18,6 +18,7 @@ from shardkv.protocol import (
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
+    Field,
     Method,
     checked_int,
     checked_key,
@@ -25,6 +26,8 @@ from shardkv.protocol import (
     checked_num,
     checked_position,
     checked_shard,
+    number,
+    optional,
 )
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
 from shardkv.raftlog.machine import operation_of
@@ -65,10 +68,8 @@ class Way(Enum):
 
 _READING = (Way.READ, Way.READ_ANYWHERE, Way.WATCH, Way.BACKUP)
 
-Check = Callable[[Any], Any]
-"""Returns the value to use, or raises `CodecError`."""
 Arguments = Callable[[list[Any]], list[Any]]
-"""A `Check` for all arguments of a call. It may also raise `Refused`, for that reply."""
+"""A `Field` for all arguments of a call. It may also raise `Refused`, for that reply."""
 
 
 class Row(NamedTuple):
@@ -90,7 +91,7 @@ Methods = Mapping[int, Row]
 # --- checks ----------------------------------------------------------------------------------------------------------
 
 
-def each(*checks: Check) -> Arguments:
+def each(*checks: Field) -> Arguments:
     """One argument for each check, and no more."""
     if len(checks) == 1:  # most reads, in half the time
         (only,) = checks
@@ -103,22 +104,12 @@ def ignored(args: list[Any]) -> list[Any]:
     return []
 
 
-def optional(check: Check) -> Check:
-    """Null, or what `check` takes."""
-    return lambda value: None if value is None else check(value)
-
-
-def list_of(check: Check) -> Check:
+def list_of(check: Field) -> Field:
     """An array of what `check` takes."""
     return lambda value: [check(item) for item in array(value)]
 
 
-def number(least: int, most: int, what: str) -> Check:
-    """An integer from `least` to `most`. `what` names it in the error."""
-    return lambda value: checked_int(value, least, most, what)
-
-
-def typed(kind: type, what: str) -> Check:
+def typed(kind: type, what: str) -> Field:
     """Any value of this type. `what` names it in the error."""
 
     def check(value: Any) -> Any:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, loads_stored, shown
+from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, dumps_plain, loads, loads_stored, shown
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
 
 # --- requests --------------------------------------------------------------------------------------------------------
@@ -277,7 +277,7 @@ def unpack_summary(value: Any) -> Summary:
     items, floor = (value[:11], value[11]) if len(array(value)) == 12 else (value, 0)
     rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = array(items, 11)
     for number in (rows, size, sessions, tick, horizon, changes, removed, time_ms, floor):
-        checked_int(number, 0, (1 << 63) - 1, "a number of a summary")
+        checked_int(number, 0, _INT64_MAX, "a number of a summary")
     for found in (digest, session_digest):
         if type(found) is not bytes or len(found) != 16:
             raise CodecError(f"a hash must be 16 bytes, not {shown(found)}")
@@ -540,11 +540,13 @@ class Kind(NamedTuple):
     """Of a step: whether it has written, by its result."""
 
 
-def _number(least: int, most: int, what: str) -> Field:
+def number(least: int, most: int, what: str) -> Field:
+    """An integer from `least` to `most`. `what` names it in the error."""
     return lambda value: checked_int(value, least, most, what)
 
 
-def _or_null(field: Field) -> Field:
+def optional(field: Field) -> Field:
+    """Null, or what `field` takes."""
     return lambda value: None if value is None else field(value)
 
 
@@ -553,7 +555,7 @@ def _each(field: Field) -> Field:
 
 
 def _ttl(least: int) -> Field:
-    return _number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
+    return number(least, MAX_TTL_MS, "a time until a key expires, in ms,")
 
 
 def _chunk(value: Any) -> bytes:
@@ -612,7 +614,7 @@ def _table(*kinds: Kind) -> dict[type, Kind]:
     return {kind.cls: kind for kind in kinds}
 
 
-_INT64_MAX = (1 << 63) - 1
+_INT64_MAX = MAX_INT - 1
 _SHARD_AND_NUM = (checked_shard, checked_num)
 _CONTROLLERS = Sender.CONTROLLERS
 
@@ -630,7 +632,7 @@ COMMANDS = _table(
     Kind(
         Freeze,
         Tag.FREEZE,
-        (*_SHARD_AND_NUM, _number(0, MAX_GID, "a group"), checked_addresses, int),
+        (*_SHARD_AND_NUM, number(0, MAX_GID, "a group"), checked_addresses, int),
         _CONTROLLERS,
         grows=_never,
     ),
@@ -650,7 +652,7 @@ COMMANDS = _table(
     Kind(
         RaiseFloor,
         Tag.RAISE_FLOOR,
-        (_number(1, first_count(MAX_NUM), "a floor"), _or_null(checked_shard)),
+        (number(1, first_count(MAX_NUM), "a floor"), optional(checked_shard)),
         _CONTROLLERS,
         since=features.FLOORS,
         grows=_never,
@@ -663,11 +665,11 @@ COMMANDS = _table(
 
 STEPS = _table(
     Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
-    Kind(SetStep, 2, (checked_key, checked_value, _or_null(_ttl(KEEP_TTL)))),
+    Kind(SetStep, 2, (checked_key, checked_value, optional(_ttl(KEEP_TTL)))),
     Kind(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
-    Kind(AddStep, 4, (checked_key, _number(-1 - _INT64_MAX, _INT64_MAX, "an amount"))),
+    Kind(AddStep, 4, (checked_key, number(-1 - _INT64_MAX, _INT64_MAX, "an amount"))),
     Kind(AppendStep, 5, (checked_key, checked_value)),
-    Kind(ExpireStep, 6, (checked_key, _or_null(_ttl(0))), grows=_never, result=bool, writes=bool),
+    Kind(ExpireStep, 6, (checked_key, optional(_ttl(0))), grows=_never, result=bool, writes=bool),
     Kind(
         Transact,
         7,
@@ -683,9 +685,9 @@ STEPS = _table(
         (
             checked_key,
             _ttl(0),
-            _or_null(_number(0, _INT64_MAX, "a time of day, in ms,")),
-            _number(0, 15, "the conditions of an expiry"),
-            _or_null(checked_value),
+            optional(number(0, _INT64_MAX, "a time of day, in ms,")),
+            number(0, 15, "the conditions of an expiry"),
+            optional(checked_value),
         ),
         since=features.EXPIRY_STEPS,
         grows=lambda step: step.value is not None,
