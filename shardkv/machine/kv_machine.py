@@ -113,6 +113,10 @@ def _absent(shards: int) -> tuple[bytes, list[int]]:
     return b"".join(parts), [0, *accumulate(map(len, parts))]
 
 
+def _not_sharded() -> list[Any]:
+    return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
+
+
 def _too_new(data: bytes, command: Command | CodecError, level: int) -> str:
     """Why a level does not have this command; "" if it has. "Unknown command" is what the programs of that level reply."""
     if isinstance(command, CodecError):
@@ -160,11 +164,11 @@ class VersionedMachine:
 
     def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
         """Apply a command that moves a shard. `now_ms` is the group's time. Returns the reply."""
-        raise NotImplementedError
+        return _not_sharded()
 
     def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
-        raise NotImplementedError
+        return _not_sharded()
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
         """Controllers of this epoch have sent a command. False if they are older than others that were here."""
@@ -176,11 +180,11 @@ class VersionedMachine:
 
     def identify(self, txn: WriteTxn, command: Identify) -> list[Any]:
         """Apply IDENTIFY. Returns the reply."""
-        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
+        return _not_sharded()
 
     def list_shards(self, txn: ReadTxn) -> list[Any]:
         """The reply to LIST_SHARDS."""
-        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
+        return _not_sharded()
 
     def missing(self) -> ShardRecord:
         """The record of a shard that has none."""
@@ -611,11 +615,3 @@ class KvMachine(VersionedMachine):
     def missing(self) -> ShardRecord:
         """Served, and empty."""
         return ShardRecord(State.SERVING)
-
-    def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
-        """Refused: this shard never moves."""
-        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")
-
-    def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
-        """Refused: this shard never moves."""
-        return error(Code.BAD_REQUEST, "this server is not sharded: it keeps all keys")

@@ -14,12 +14,20 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from hashlib import blake2b
 from itertools import islice
 from typing import Any, NamedTuple
 
 from shardkv.config import all_in_shard, shard_of
-from shardkv.machine.versioned import EXPIRY, ROWS, SCOPE_BYTES, VERSION_BYTES, encode_row, expiry_key, is_row
+from shardkv.machine.versioned import (
+    EXPIRY,
+    ROWS,
+    SCOPE_BYTES,
+    VERSION_BYTES,
+    encode_row,
+    expiry_key,
+    is_row,
+    row_hashes,
+)
 from shardkv.protocol import (
     MAX_COPY_ROWS,
     MAX_ENTRIES_BYTES,
@@ -34,7 +42,7 @@ from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.sessions import BadSession, decode_session
 from shardkv.store.engine import ReadTxn, WriteTxn
-from shardkv.store.records import prefix_stop, u16
+from shardkv.store.records import prefix_stop
 
 ROW = b"\0"
 """The position of a row is this and its key."""
@@ -45,8 +53,6 @@ _ENTRY_OVERHEAD_BYTES = 16
 _LEAST_ROW = encode_row(1, b"")
 _EXPIRING = b"\x80"
 """Stored rows that expire are not below this, and all others are."""
-_KEY_LENGTHS = [u16(length) for length in range(MAX_KEY_BYTES + 1)]
-_NO_ROW = blake2b(digest_size=16)
 
 
 # --- reading ---------------------------------------------------------------------------------------------------------
@@ -109,13 +115,7 @@ class Rows(NamedTuple):
 
     def hashes(self) -> list[int]:
         """The `row_hash` of each."""
-        digests = []
-        fresh, lengths = _NO_ROW.copy, _KEY_LENGTHS
-        for key, payload in zip(self.keys, self.payloads, strict=True):
-            digest = fresh()
-            digest.update(lengths[len(key)] + key + payload)
-            digests.append(digest.digest())
-        return list(map(int.from_bytes, digests))
+        return row_hashes(self.keys, self.payloads)
 
     def expiring(self) -> list[tuple[bytes, bytes]]:
         """(key, stored row) of those that expire."""

@@ -39,6 +39,7 @@ from shardkv.protocol import (
     IF_LASTING,
     IF_LATER,
     KEEP_TTL,
+    MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
     MAX_RESULT_BYTES,
@@ -80,6 +81,7 @@ _VERSION = Struct(">Q")
 _TIMED = Struct(">QQ")
 _EXPIRES = 1 << 63
 _KEY_LENGTH = Struct(">H")
+_KEY_LENGTHS = [_KEY_LENGTH.pack(length) for length in range(MAX_KEY_BYTES + 1)]
 _NO_ROW = blake2b(digest_size=16)
 """To copy it is faster than to make a new one."""
 
@@ -100,6 +102,17 @@ def row_hash(key: bytes, payload: bytes) -> int:
     digest = _NO_ROW.copy()
     digest.update(_KEY_LENGTH.pack(len(key)) + key + payload)
     return int.from_bytes(digest.digest(), "big")
+
+
+def row_hashes(keys: list[bytes], payloads: list[bytes]) -> list[int]:
+    """The `row_hash` of each row, in two thirds of the time. The keys must be valid."""
+    digests = []
+    fresh, lengths = _NO_ROW.copy, _KEY_LENGTHS
+    for key, payload in zip(keys, payloads, strict=True):
+        digest = fresh()
+        digest.update(lengths[len(key)] + key + payload)
+        digests.append(digest.digest())
+    return list(map(int.from_bytes, digests))
 
 
 def encode_row(version: int, value: bytes, expires_ms: int = 0) -> bytes:
@@ -228,6 +241,10 @@ class Contents:
         self.changed(key)
         self.removed = self.changes
 
+    def next_version(self, before: int) -> int:
+        """The version that a write gives to a key. `before` is its stored one, 0 if it is missing."""
+        return max(before or self.removed, self.floor) + 1
+
     def changed(self, key: bytes) -> None:
         """Count a change of the key's value."""
         self.changes += 1
@@ -249,7 +266,7 @@ def put(txn: WriteTxn, contents: Contents, command: Put, now_ms: int) -> list[An
     current = 0 if old is None else version_of(contents.scope, key, old)
     if expected is not None and expected != current:
         return [int(Code.VERSION), current] if current else [int(Code.NO_KEY)]
-    version = max(current or contents.removed, contents.floor) + 1
+    version = contents.next_version(current)
     contents.replace(txn, key, old, _VERSION.pack(version) + value)
     contents.changed(key)
     return [_OK, version]
@@ -404,7 +421,7 @@ class _Transaction:
     def _write(self, cell: _Cell, value: bytes) -> int:
         if not cell.written:
             before = 0 if cell.old is None else version_of(b"", b"", cell.old)
-            cell.version = max(before or self._contents.removed, self._contents.floor) + 1
+            cell.version = self._contents.next_version(before)
         cell.value, cell.written = value, True
         self._count_work(value)
         return cell.version
@@ -450,7 +467,7 @@ class _Transaction:
 def _put_all(txn: WriteTxn, contents: Contents, steps: Sequence[Step]) -> list[int] | None:
     """The results of steps that only store values, as those of `put_many` do, in a third of the time of `_Transaction`.
     None, and nothing has changed, if there is more to it: a key comes twice or expires, or a limit is near."""
-    scope, floor = contents.scope, contents.floor
+    scope = contents.scope
     rows: dict[bytes, tuple[bytes, bytes | None, bytes]] = {}
     work_bytes = 0
     for step in steps:
@@ -467,14 +484,14 @@ def _put_all(txn: WriteTxn, contents: Contents, steps: Sequence[Step]) -> list[i
         rows[key] = name, old, value
     if len(rows) < len(steps):
         return None
-    first = max(contents.removed, floor) + 1
+    first = contents.next_version(0)
     first_head = _VERSION.pack(first)
     versions = []
     for key, (name, old, value) in rows.items():
         if old is None:
             version, new = first, first_head + value
         else:
-            version = max(_VERSION.unpack_from(old)[0] or contents.removed, floor) + 1
+            version = contents.next_version(_VERSION.unpack_from(old)[0])
             new = _VERSION.pack(version) + value
         txn.put(ROWS, name, new)
         contents.count(key, old, new)

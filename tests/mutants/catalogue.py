@@ -206,7 +206,7 @@ MACHINES = (
         (
             Edit(
                 "shardkv.machine.versioned",
-                "    version = max(current or contents.removed, contents.floor) + 1",
+                "    version = contents.next_version(current)",
                 "    version = max(current, contents.floor) + 1",
             ),
         ),
