@@ -235,11 +235,6 @@ def pack_addresses(addresses: dict[str, str], cluster: bytes, identity: int = 0)
     return dumps([FORMAT, dict(sorted(addresses.items())), cluster, *([identity] if identity else [])])
 
 
-def unpack_addresses(value: bytes, cluster: bytes) -> dict[str, str]:
-    """The addresses in `unpack_group`."""
-    return unpack_group(value, cluster)[0]
-
-
 def unpack_group(value: bytes | None, cluster: bytes | None) -> tuple[dict[str, str], int]:
     """The inverse of `pack_addresses`: addresses and identity. Empty and 0 if the record is missing, or if a `cluster` is
     named and the record is from another."""

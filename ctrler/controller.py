@@ -648,10 +648,9 @@ class Controller:
         group, repairs = self.group_at(gid, tuple(addresses.values())), self.repairs()
         if gid in repairs.retired:
             return RetiredGroup(gid, repairs.arrived)
-        group = GroupInEpoch(group, repairs.epoch) if repairs.epoch else group
         if self._level() < features.IDENTITIES:
-            return group
-        return KnownGroup(group, identity, partial(self.identify, gid))
+            return GroupInEpoch(group, repairs.epoch)
+        return KnownGroup(group, repairs.epoch, identity, partial(self.identify, gid))
 
     def group_at(self, gid: int, addresses: tuple[str, ...]) -> ShardGroup:
         """A client of the group at these addresses. Its commands name no epoch."""

@@ -24,6 +24,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.ctrler.moves import ANSWER_S, ShardGroup
+from shardkv.ctrler.repairs import GroupInEpoch
 from shardkv.errors import Refused, Unavailable
 from shardkv.protocol import Code, DeleteShard, Install, InstallChunk, Method, for_group, prefixes
 
@@ -55,30 +56,17 @@ async def shown_by_any(peers: Iterable[ShardGroup], identity: int) -> bool:
     return bool(found)
 
 
-class KnownGroup:
+class KnownGroup(GroupInEpoch):
     """A `ShardGroup` that gets shards only under its identity. If that is 0, `identify(deadline_s, attempt_s)` gives it one
     first."""
 
     def __init__(
-        self, group: ShardGroup, identity: int, identify: Callable[[float | None, float], Awaitable[int]]
+        self, group: ShardGroup, epoch: int, identity: int, identify: Callable[[float | None, float], Awaitable[int]]
     ) -> None:
-        self._group = group
+        super().__init__(group, epoch)
         self._identity = identity
         self._identify = identify
         self._turn = trio.Lock()
-        self.gid = group.gid
-        self.wrong_servers = group.wrong_servers
-
-    @property
-    def addresses(self) -> tuple[str, ...]:
-        """See `ShardGroup`."""
-        return self._group.addresses
-
-    async def call(
-        self, method: int, args: list[Any], *, deadline_s: float | None, attempt_s: float = ATTEMPT_S
-    ) -> list[Any]:
-        """See `ShardGroup`."""
-        return await self._group.call(method, args, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
         """See `ShardGroup`. If the group takes no identity, for example because its level is behind, that is the reply."""
@@ -89,7 +77,7 @@ class KnownGroup:
                 return refusal.body
         elif self._identity and command.startswith(_DELETE):
             command = for_group(self._identity, command)
-        return await self._group.command(command, deadline_s=deadline_s, attempt_s=attempt_s)
+        return await super().command(command, deadline_s=deadline_s, attempt_s=attempt_s)
 
     async def _first(self, deadline_s: float | None, attempt_s: float) -> int:
         """Many shards begin to move at once, and one of them asks for all."""

@@ -31,10 +31,10 @@ from shardkv.ctrler.config_store import (
     Cancel,
     LocalStore,
     addresses_key,
-    unpack_addresses,
     unpack_change,
     unpack_config,
     unpack_grants,
+    unpack_group,
 )
 from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
 from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, is_renewed, unpack_restoring
@@ -138,7 +138,7 @@ def read_routing(machine: VersionedMachine, view: ReadTxn, shards: int, cluster:
     addresses = {}
     for gid in sorted(set(current.groups) | (set(following.groups) if following is not None else set())):
         found = None if gid in repairs.retired else record(addresses_key(gid))
-        addresses[gid] = () if found is None else tuple(unpack_addresses(found, cluster).values())
+        addresses[gid] = tuple(unpack_group(found, cluster)[0].values())
     return Routing(current, following, addresses, repairs.epoch if current.num else 0)
 
 
