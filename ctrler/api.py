@@ -385,20 +385,30 @@ class ControllerClient:
         attempt_s: float = ATTEMPT_S,
         late_s: float | None = None,
     ) -> Reply:
-        effect = METHODS[method].way is Way.CHANGE or method is Control.CANCEL
-        began = trio.current_time()
-        await self._group.choose(deadline_s)
-        if deadline_s is not None:
-            deadline_s = max(0.0, deadline_s - int(10 * (trio.current_time() - began)) / 10)  # tenths, for the error
-        body = await self._group.call(
-            method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
-        )
-        reply = decode_reply(body, fields)
+        reply = decode_reply(await self._ask(method, args, deadline_s, attempt_s, late_s), fields)
         if reply.code is Code.NO_KEY:
             raise NoKey("there is no such configuration")
         if reply.code is not Code.OK:
             raise Refused(reason_of(reply))
         return reply
+
+    async def _ask(
+        self,
+        method: int,
+        args: list[Any],
+        deadline_s: float | None,
+        attempt_s: float = ATTEMPT_S,
+        late_s: float | None = None,
+    ) -> list[Any]:
+        """The reply of the newest controllers, whatever its code."""
+        effect = METHODS[method].way is Way.CHANGE or method is Control.CANCEL
+        began = trio.current_time()
+        await self._group.choose(deadline_s)
+        if deadline_s is not None:
+            deadline_s = max(0.0, deadline_s - int(10 * (trio.current_time() - began)) / 10)  # tenths, for the error
+        return await self._group.call(
+            method, args, deadline_s=deadline_s, attempt_s=attempt_s, late_s=late_s, effect=effect
+        )
 
     async def routing(self, num: int | None = None, *, deadline_s: float | None = DEADLINE_S) -> Routing:
         """The current configuration (or number `num`), the next one while a change runs, and the addresses of the
@@ -535,7 +545,7 @@ async def rebuild(
 
 async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> tuple[list[Repair], set[int]]:
     """The rebuilds and recoveries that were posted, the oldest first, and the groups that are retired."""
-    reply = decode_reply(await client._group.call(Control.REPAIRS, [], deadline_s=deadline_s), 2)
+    reply = decode_reply(await client._ask(Control.REPAIRS, [], deadline_s), 2)
     if reply.code is Code.BAD_REQUEST:  # controllers of an earlier release have none
         return [], set()
     if reply.code is not Code.OK:
@@ -545,7 +555,7 @@ async def repairs(client: ControllerClient, deadline_s: float | None = DEADLINE_
 
 async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE_S) -> Overview:
     """It is empty if the controllers are of an earlier release. Raises `Unavailable` and `Refused`."""
-    reply = decode_reply(await client._group.call(Control.OVERVIEW, [], deadline_s=deadline_s), 4)
+    reply = decode_reply(await client._ask(Control.OVERVIEW, [], deadline_s), 4)
     if reply.code is Code.BAD_REQUEST:
         return Overview("", "", {}, ())
     if reply.code is not Code.OK:
@@ -576,7 +586,7 @@ async def pass_on(
 
 async def cluster_level(client: ControllerClient) -> int:
     """The cluster's level. Raises `Unavailable`."""
-    return level_in(await client._group.call(Method.PEER_INFO, [], deadline_s=DEADLINE_S))
+    return level_in(await client._ask(Method.PEER_INFO, [], DEADLINE_S))
 
 
 async def cluster_id(client: ControllerClient) -> bytes:

@@ -198,6 +198,14 @@ def test_a_client_with_an_old_file_finds_the_controllers_through_the_other_peers
     simulate(body)
 
 
+def test_the_repairs_are_those_of_the_new_controllers_also_in_a_first_call():
+    async def body(old, new):
+        control = api.ControllerClient(rpc_of(old), (*old.controllers, *new.controllers), Random(1))
+        assert (await api.repairs(control))[1] == {2}
+
+    after_the_return(body)
+
+
 def test_controllers_that_other_peers_name_are_compared_before_a_call():
     async def body(old, new):
         contacts = Contacts(["gone"])
