@@ -26,11 +26,19 @@ from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.health import STILL_COUNTS, GroupHealth
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.new_files import certificates_for, check_free, write_certificates, write_first_file
-from shardkv.tools.cluster.peer_calls import controller_client, locate_group, network, peer_statuses, running
+from shardkv.tools.cluster.peer_calls import (
+    controller_client,
+    locate_group,
+    network,
+    peer_status,
+    peer_statuses,
+    running,
+)
 from shardkv.tools.cluster.present import as_told, catch_up
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, has_data, is_vacant
 from shardkv.tools.cluster.settings import Manifest, write_manifest
 from shardkv.tools.cluster.survey import survey_group
+from shardkv.tools.failure import warn
 
 AGREE_S = 30.0
 """How long a group may take to commit a change."""
@@ -131,7 +139,7 @@ def _put_away(folder: Path, name: str) -> None:
 async def add_peer(cluster: LocalCluster, name: str, address: str | None = None, *, wait: bool = False) -> bool:
     """Add a peer to its group. Returns whether it votes. If `shardkv up` runs the cluster, the peer is started, and this
     waits until it has caught up. Otherwise its files are written, and it is a learner until somebody has started it;
-    this waits for that only with `wait`.
+    this waits for that only with `wait`. A peer that is a voter already is left as it is, with a warning if it is silent.
 
     Raises `ClusterError`, `SettingsError`, and `Refused` if the group does not allow it.
     """
@@ -145,6 +153,8 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
             manifest.settings(cluster.folder, change.gid, manifest.groups[change.gid].peers[0])  # the secrets are here
             if found.membership.is_voter(change.peer):
                 await change.write(change.planned(found, {change.peer: address}), found)
+                if await peer_status(rpc, address) is None:
+                    warn(f"{name} is a voter already, but does not answer at {address}: see `shardkv status`")
                 return True
             await (_add_here if manifest.local else _add_elsewhere)(change, found, address)
     if not (manifest.local or wait):

@@ -163,6 +163,17 @@ def test_all_commands_stay_true_after_members_have_changed(cluster: LocalCluster
 
 
 @pytest.mark.slow
+async def test_adding_a_voter_again_warns_if_it_is_dead(
+    cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=3))
+    assert await add_peer(cluster, "server-1-2") and not capsys.readouterr().err
+    await cluster.kill("server-1-2")
+    assert await add_peer(cluster, "server-1-2")
+    assert "server-1-2 is a voter already, but does not answer" in capsys.readouterr().err
+
+
+@pytest.mark.slow
 def test_the_commands_can_be_killed_and_run_again(cluster: LocalCluster, shell: Shell) -> None:
     """Each is killed when one of its steps shows: the commit, the new directory, the new manifest."""
     shell.run("shardkv up --detach --ctrl-peers 1 --groups 1 --replicas 1")
