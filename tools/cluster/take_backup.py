@@ -51,7 +51,7 @@ async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float,
     routing = await client.routing(deadline_s=deadline_s)
     config = routing.next or routing.current
     if not routing.current.groups:
-        raise Refused("there is nothing to back up: no group has joined the cluster")
+        raise Refused("there is no backup, because no group serves the shards: `shardkv status` says what comes next")
     if strangers := set(without) - routing.addresses.keys():
         fail(f"--without {min(strangers)}: no such group is a member", USAGE)
     missing = await _left_out(rpc, routing, set(without), deadline_s)
