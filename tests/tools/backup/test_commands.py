@@ -50,6 +50,10 @@ def test_a_folder_comes_back_twice_and_gives_out_no_version_again(file, tmp_path
                 highest = lock.token
 
 
+def test_verify_says_that_a_file_is_missing(tmp_path):
+    assert "monday.backup does not exist" in do("inspect", "verify", tmp_path / "monday.backup", code=3)
+
+
 def test_two_restores_above_one_number_have_different_floors(file, tmp_path):
     first, second = (do("restore", file, "--folder", tmp_path / name, "--above", 1 << 52, "--json") for name in "xy")
     assert (1 << 52) + first_count(MARGIN) < first["floor"] < second["floor"]

@@ -73,6 +73,8 @@ def environments(directory: Path) -> dict[str, Path]:
 def _paths(directory: Path) -> dict[str, Path]:
     """As `environments`, also those that are missing."""
     if not directory.is_dir():
+        if not directory.exists():
+            raise NotThere(f"{directory} does not exist")
         raise NotThere(f"{directory} is not a directory: a peer has one such as shardkv-data/server-1-0")
     if not os.access(directory, os.X_OK):
         raise NotThere(f"this user may not read {directory}")
