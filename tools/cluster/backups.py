@@ -70,6 +70,9 @@ class Restore:
             raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
         self.hash = f"{name}{self.floor}"
 
+    def check(self) -> None:
+        """See `Source`. The spool has done that."""
+
     async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
         """`restore.announce`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""
         if level < features.DUE_WORK:

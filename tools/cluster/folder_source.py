@@ -50,7 +50,7 @@ class FolderSource:
         record = machine.record(view, 0)
         self.hash = machine.state_hash(view).hex()
         if record.time_ms:  # it has had keys that expire, and their time went on while the folder was closed
-            record = record._replace(time_ms=time_at_start(machine, view, time.time_ns() // 1_000_000))
+            record = record._replace(time_ms=time_at_start(machine, view, wall_ms()))
         self._record = record
         self._opened = time.monotonic()
 
@@ -74,12 +74,15 @@ class FolderSource:
         sorter.merge()
         return sorter
 
+    def check(self) -> None:
+        """See `Source`. Raises `StoreError`."""
+        self.summary(0)
+
     async def fill(
         self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
     ) -> None:
         """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
         fits its floor. Raises `StoreError`."""
-        self.summary(0)  # sort before the copies begin: they would all wait for it, and share its error
         config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
         targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
         await Installer(config, level).install_all(ShardSource(self, None), targets, tell)

@@ -288,6 +288,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         was created exactly once, and `cluster.toml` says so. The caller must hold the lock."""
         manifest = read_manifest(self.folder)
         new = manifest is None
+        if layout.source is not None and (manifest is None or manifest.source == layout.source_hash):
+            layout.source.check()
         if manifest is None:
             write_manifest(self.folder, self._plan(layout))
             manifest = self.manifest  # with the tokens that were there, if an earlier try was killed

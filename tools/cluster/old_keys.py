@@ -32,6 +32,10 @@ class Source(Protocol):
     shards: int
     hash: str
 
+    def check(self) -> None:
+        """Raise if the keys are damaged. The cluster's directory exists, but no peer has been made or started."""
+        ...
+
     async def fill(
         self,
         rpc: RpcClient,

@@ -18,6 +18,7 @@ import shardkv
 from shardkv.client.lock import SURE
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import Code, Install, InstallChunk, Method, unpack_summary
+from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
 from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
@@ -116,6 +117,20 @@ def test_an_interrupted_up_goes_on_with_the_shards_that_it_began_with(tmp_path: 
             assert len(list(kv.scan())) == 50
     finally:
         trio.run(cluster.down)
+
+
+async def test_nothing_is_made_or_started_from_a_damaged_folder(tmp_path: Path) -> None:
+    notes, cluster = tmp_path / "notes", LocalCluster(tmp_path / "c")
+    async with shardkv.open(notes) as kv:
+        await kv.put("key", b"a good value")
+    data = notes / "state" / "data.mdb"
+    data.write_bytes(data.read_bytes().replace(b"a good value", b"a poor value"))
+    try:
+        with open_source(notes, 12, cluster.folder) as source, pytest.raises(StoreError):
+            await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=1, source=source))
+    finally:
+        await cluster.kill_all()
+    assert not cluster.processes and [path.name for path in cluster.folder.iterdir()] == ["lock"]
 
 
 async def test_a_key_does_not_live_longer_because_its_folder_was_closed(
