@@ -16,6 +16,7 @@ import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ import trio
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 import shardkv
+from shardkv.tools.bench import recovery
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.settings import read_manifest, read_settings
 from shardkv.tools.cluster.toml_file import SettingsError, TomlTable, toml_text
@@ -76,6 +78,10 @@ def slow(run: Runner) -> None:
     run("bench kv --operations put --clients 1 --rounds 1 --seconds 0.2 --json")
     run("bench controllers --networks reliable --down nobody --rounds 1 --json")
     run("bench recovery --parts fail-over --trials 1 --json")
+    small = replace(recovery.QUICK, move_bytes=1 << 20, pause_bytes=(10_000,), measure_s=0.2)
+    with patch.object(recovery, "QUICK", small):
+        for report in run("bench recovery --parts move --quick --json"):
+            run.lines.append(line_of("json bench recovery results[].kind", {one["kind"] for one in report["results"]}))
     run("bench scale --parts idle --quick --json")
 
 
