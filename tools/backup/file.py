@@ -47,6 +47,11 @@ def quiet(step: str, size: int) -> None:
     """A `Progress` that shows nothing."""
 
 
+def utc_text(time_ms: int) -> str:
+    """A wall time for people."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(time_ms / 1000, 1e11)))
+
+
 class Header(NamedTuple):
     """What a backup is of. `num` is the number of the cluster's configuration, and `began_ms` the wall time. `shape` is
     (controllers, groups, peers of the largest group). Of a folder, `cluster` is empty, and `num` and `shape` are 0.
@@ -63,7 +68,7 @@ class Header(NamedTuple):
     @property
     def begun(self) -> str:
         """`began_ms` for people."""
-        return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(self.began_ms / 1000, 1e11)))
+        return utc_text(self.began_ms)
 
 
 class ShardHead(NamedTuple):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import dir_option, json_option, place_options, put_out, run, seeds_of, tell, told_to_end
+from shardkv.tools.cli.data import has_store
 from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.failure import USAGE, fail, warn
 
@@ -112,7 +113,7 @@ def backup(
 
     told_to_end()
     keep_freed_memory()
-    in_folder = store is None and connect is None and _is_store(folder)  # as for `get` and `put`
+    in_folder = store is None and connect is None and has_store(folder)  # as for `get` and `put`
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", USAGE)
     with counter() as progress:
@@ -130,14 +131,6 @@ def backup(
         _warn_of_gaps(totals)
     else:
         click.echo(f"{file}: {described(totals)}, verified")
-
-
-def _is_store(folder: Path) -> bool:
-    if not (folder / "state").is_dir():  # for a cluster, the folder store is not loaded
-        return False
-    from shardkv.embedded import is_store
-
-    return is_store(folder)
 
 
 def _of_folder(folder: Path, file: Path, progress: Progress) -> Totals:

@@ -99,7 +99,7 @@ async def _prepare(folder: Path) -> Addresses:
     from shardkv.tools.cluster.copies import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import refuse_half_restored
-    from shardkv.tools.cluster.renewal import are_lost, named_addresses, renew_controllers, start_controllers
+    from shardkv.tools.cluster.renewal import are_lost, renew_controllers, start_controllers
 
     cluster = LocalCluster(folder, tell)
     await refuse_copy(cluster)
@@ -110,7 +110,7 @@ async def _prepare(folder: Path) -> Addresses:
         with cluster.locked(there=True):
             await start_controllers(cluster)
     manifest = cluster.manifest
-    return {gid: named_addresses(manifest, gid) for gid, group in manifest.groups.items() if gid and group.active}
+    return {gid: manifest.addresses(gid) for gid, group in manifest.groups.items() if gid and group.active}
 
 
 async def _rebuild(

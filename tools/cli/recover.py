@@ -187,7 +187,6 @@ def _ask(order: _Order, plan: Plan, warnings: Sequence[str]) -> list[str]:
 async def _targets(order: _Order, routing: Routing) -> Addresses:
     """The groups of --to, with the addresses of new ones. In a cluster of `up` these are made and started."""
     from shardkv.tools.cluster.local import USABLE_S, LocalCluster
-    from shardkv.tools.cluster.renewal import named_addresses
 
     found: dict[int, dict[str, str]] = {gid: {} for gid in order.targets}
     for gid in found.keys() - routing.current.groups.keys():
@@ -198,5 +197,5 @@ async def _targets(order: _Order, routing: Routing) -> Addresses:
             with cluster.locked(there=True):
                 cluster._start_group(gid, max(sizes, default=3))
             await cluster.leader(gid, USABLE_S)
-        found[gid] = named_addresses(cluster.manifest, gid)
+        found[gid] = cluster.addresses(gid)
     return found

@@ -23,6 +23,12 @@ from shardkv.tools.cluster.toml_file import SettingsError, reading, write_durabl
 from shardkv.tools.failure import warn
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text
 
+REPLACED = ".replaced"
+"""`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
+REMOVED = ".removed"
+"""So does `shardkv peer remove`."""
+INSIDE = "replaced"
+"""The old data is in this directory inside the peer's own, if that cannot be renamed."""
 IGNORE_FILE = ".gitignore"
 OWN_NAMES = (
     *(IGNORE_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, CA_FILE, "ca.key", PEER_PATTERN),

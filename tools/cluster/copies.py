@@ -25,12 +25,7 @@ async def running_elsewhere(cluster: LocalCluster) -> dict[str, str]:
     manifest = read_manifest(cluster.folder)
     if manifest is None or not manifest.local:
         return {}
-    idle = {
-        name: address
-        for gid, group in manifest.groups.items()
-        for name, address in zip(manifest.names(gid), group.addresses, strict=True)
-        if _is_idle(cluster, name)
-    }
+    idle = {name: address for name, address in manifest.addresses().items() if _is_idle(cluster, name)}
     answers = {}
     if idle:
         with suppress(Denied):  # another cluster has got the port

@@ -216,9 +216,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def addresses(self, gid: int | None = None) -> dict[str, str]:
         """The addresses by name, of one group or of all."""
-        groups = self.manifest.groups
-        gids = sorted(groups) if gid is None else [gid]
-        return {peer_name(one, peer): address for one in gids for peer, address in groups[one].address_by_peer.items()}
+        return self.manifest.addresses(gid)
 
     async def present_addresses(self) -> dict[str, str]:
         """The addresses of all peers by name. A cluster of `shardkv init` may have been changed from another copy of its
@@ -485,8 +483,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def leader_of(self, rpc: RpcClient, manifest: Manifest, gid: int) -> str | None:
         """The leader of a group, None if none answers at once."""
-        addresses = dict(zip(manifest.names(gid), manifest.groups[gid].addresses, strict=True))
-        return await leader_among(rpc, addresses, POLL_S)
+        return await leader_among(rpc, manifest.addresses(gid), POLL_S)
 
     async def leader(self, gid: int, limit_s: float = 10.0) -> str:
         """The name of a group's leader. Waits until there is one. Raises `ClusterError`."""

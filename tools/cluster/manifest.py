@@ -121,8 +121,12 @@ class Manifest(Tuning):
 
     def names(self, gid: int | None = None) -> list[str]:
         """The names of all peers, or of the peers of one group, in order."""
+        return list(self.addresses(gid))
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """The addresses of these peers, by name."""
         gids = sorted(self.groups) if gid is None else [gid]
-        return [peer_name(g, number) for g in gids for number in self.groups[g].peers]
+        return {peer_name(g, peer): address for g in gids for peer, address in self.groups[g].address_by_peer.items()}
 
     def with_group(self, gid: int, group: GroupSpec) -> Manifest:
         """A copy in which this group is added or replaced."""

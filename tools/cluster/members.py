@@ -23,6 +23,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import NEEDS_UPGRADE, LogId
 from shardkv.store.directory import sync_directory
+from shardkv.tools.cluster.claim import REMOVED
 from shardkv.tools.cluster.health import STILL_COUNTS, GroupHealth
 from shardkv.tools.cluster.local import ClusterError, LocalCluster, UpReport, WrongCall
 from shardkv.tools.cluster.new_files import certificates_for, check_free, write_certificates, write_first_file
@@ -45,8 +46,6 @@ AGREE_S = 30.0
 KNOWN_S = 10.0
 """How long a removal waits until the rest of the cluster knows the peers that stay."""
 ASK_AGAIN_S = 0.05
-ASIDE = ".removed"
-"""The ending that the directory of a removed peer gets."""
 
 
 class _Change:
@@ -128,7 +127,7 @@ def _put_away(folder: Path, name: str) -> None:
     """The settings go last: as long as they are there, the next command finishes this."""
     if (folder / name).exists() and not PeerProcess(name, folder).is_running():
         with suppress(OSError):  # a mount point stays where it is
-            (folder / name).rename(folder / (name + ASIDE))
+            (folder / name).rename(folder / (name + REMOVED))
             sync_directory(folder)
     settings_file(folder, name).unlink()
 

@@ -180,8 +180,7 @@ def _write_group(folder: Path, manifest: Manifest, gid: int, addresses: tuple[st
     if group.active:
         return manifest
     manifest.settings(folder, gid, group.peers[0])  # raises if the secrets are not here
-    named = {peer_name(gid, peer): address for peer, address in group.address_by_peer.items()}
-    certificates = certificates_for(folder, manifest, named)
+    certificates = certificates_for(folder, manifest, manifest.addresses(gid))
     write_manifest(folder, manifest)
     write_certificates(folder, certificates)
     for peer in group.peers:

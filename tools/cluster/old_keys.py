@@ -82,7 +82,7 @@ def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None 
         tls = "is on for all connections: tokens begin with `tls:`"
     elif encrypt is False:
         tls = "is off, also between machines: tokens begin with `insecure:`"
-    elif all(is_loopback(parse_address(at)[0]) for group in manifest.groups.values() for at in group.addresses):
+    elif all(is_loopback(parse_address(at)[0]) for at in manifest.addresses().values()):
         tls = "is off: its peers listen only on this machine, and tokens have no `tls:` before them"
     else:
         tls = "is on between machines, and off within one: tokens have no `tls:` before them"

@@ -16,8 +16,8 @@ from shardkv.store.directory import sync_directory
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.tools.cluster.claim import INSIDE, REPLACED
 
-ASIDE = "replaced"
 OWN_NAMES = ("log", "state", "ballast", "tokens", "addresses", "epoch", "retired", "forked", "exports", "repair")
 """What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
 
@@ -104,7 +104,7 @@ def aside_place(directory: Path) -> Path:
     `CannotOpen` if something else than older data is there."""
     stays = directory.is_symlink() or os.path.ismount(directory) or not _is_all_own(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
-    place = directory / ASIDE if stays else directory.with_name(f"{directory.name}.{ASIDE}")
+    place = directory / INSIDE if stays else directory.with_name(directory.name + REPLACED)
     if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _is_all_own(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
     return place

@@ -46,11 +46,6 @@ MARGIN = 2 * NEAR
 """No old controller's incarnation is near to a new one's, whatever `peer add` and `peer replace` did on other machines."""
 
 
-def named_addresses(manifest: Manifest, gid: int) -> dict[str, str]:
-    """{peer name: address} of a group."""
-    return dict(zip(manifest.names(gid), manifest.groups[gid].addresses, strict=True))
-
-
 def are_lost(cluster: LocalCluster) -> bool:
     """Whether `shardkv up` runs this cluster, and at most half of its controllers have their data."""
     manifest = cluster.manifest
@@ -151,9 +146,7 @@ async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, .
     controllers = [first_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
     files = [settings_file(folder, name) for gid in manifest.groups if gid for name in manifest.names(gid)]
     others = [read_settings(file) for file in files if file.exists()]
-    without_file = {
-        name: at for name, at in named_addresses(manifest, 0).items() if not settings_file(folder, name).exists()
-    }
+    without_file = {name: at for name, at in manifest.addresses(0).items() if not settings_file(folder, name).exists()}
     certificates = certificates_for(folder, manifest, without_file)
     await _require_stopped(old, controllers, {at for there in (*named, manifest.controllers) for at in there})
     _check_directories(controllers)

@@ -13,7 +13,6 @@ from shardkv.tools.cluster.manifest import write_manifest as write_manifest
 from shardkv.tools.cluster.peer_file import FOLLOWS as FOLLOWS
 from shardkv.tools.cluster.peer_file import FORMAT as FORMAT
 from shardkv.tools.cluster.peer_file import read_settings as read_settings
-from shardkv.tools.cluster.peer_file import refuse_other_shards as refuse_other_shards
 from shardkv.tools.cluster.peer_file import settings_text as settings_text
 from shardkv.tools.cluster.peer_file import write_peer_settings as write_peer_settings
 from shardkv.tools.cluster.setting_table import CLUSTER_ID_BYTES as CLUSTER_ID_BYTES

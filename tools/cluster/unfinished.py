@@ -115,7 +115,7 @@ def unfinished(now: Situation) -> list[Step]:
 
 
 def _without_disks(now: Situation) -> Iterator[Step]:
-    if lost := frozenset(map(_gid, now.empty)) & now.down - now.retired:
+    if lost := frozenset(map(gid_in, now.empty)) & now.down - now.retired:
         text = f"{_named(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
         have_run = lost <= now.members | ({0} if now.has_a_past else set())
         text += "Otherwise: " if have_run else "If they have never run, start them with --found. Otherwise do not: "
@@ -177,7 +177,7 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     if elsewhere := [name for name in survivors if name not in now.on_disk]:
         what = "the directory" + " (--data)" * bool(now.empty)
         texts.append(f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended")
-    if lost - {_gid(name) for name in survivors}:
+    if lost - {gid_in(name) for name in survivors}:
         sources.append("SURVIVOR_OR_BACKUP")
     commands, words = list(_stops(now, lost)), ["recover", *map(str, sorted(lost)), *(f"--from {at}" for at in sources)]
     if not now.members - lost:
@@ -205,10 +205,11 @@ def _stops(now: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
 
 
 def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
-    return sorted(name for name in names if _gid(name) in gids)
+    return sorted(name for name in names if gid_in(name) in gids)
 
 
-def _gid(name: str) -> int:
+def gid_in(name: str) -> int:
+    """The group of the peer with this name. -1 if it is no such name."""
     return (split_name(name) or (-1,))[0]
 
 

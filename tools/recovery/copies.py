@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from pathlib import Path
 from shlex import quote
 from typing import NamedTuple
@@ -24,7 +23,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_time
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.store.engine import StoreError
-from shardkv.tools.backup.file import open_backup
+from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.failure import USAGE, fail
@@ -65,10 +64,6 @@ def number_in(changes: int) -> int:
     return changes // (first_count(3) - first_count(2))
 
 
-def _when(time_ms: int) -> str:
-    return datetime.fromtimestamp(min(time_ms / 1000, 1e11), UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-
-
 def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callable[[], int]) -> Source:
     """The shards in a view of a peer, with its whole log applied. Valid until `stack` is closed. Raises `StoreError`."""
     assert view.log is not None, "a peer of a shard group has a log"
@@ -85,7 +80,7 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
         if record.state in (State.SERVING, State.FROZEN)
     }
     name, (term, index) = peer_name(gid, peer), player.at
-    when = "" if clock is None else f", whose last sign of life is from {_when(clock.wall_ms)}"
+    when = "" if clock is None else f", whose last sign of life is from {utc_text(clock.wall_ms)}"
     return Source(
         f"{name} up to entry {term}:{index}",
         f"writes that never reached {name}{when}",
@@ -183,7 +178,7 @@ def _backup(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[]
     alike = header.shards == cluster.shards
     shards = [shard for shard in range(cluster.shards) if not (alike and shard in header.missing)]
     return Source(
-        f"the backup of {_when(header.began_ms)}" + ", of ANOTHER cluster or a folder" * (not own),
+        f"the backup of {header.begun}" + ", of ANOTHER cluster or a folder" * (not own),
         "all writes since that backup" + ", and the KEYS THAT IT LEAVES OUT" * bool(header.missing and not alike),
         {shard: ShardCopy(changes[shard] if own else -1) for shard in shards},
         max(header.num, number_in(totals.changes)),

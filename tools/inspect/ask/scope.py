@@ -13,14 +13,9 @@ from pathlib import Path
 from shlex import join, quote
 
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
+from shardkv.tools.cluster.claim import INSIDE, REMOVED, REPLACED
 from shardkv.user_files import read_toml, without_secrets
 
-ASIDE = ".replaced"
-"""`shardkv peer replace` keeps the old directory of a peer under its name with this ending."""
-REMOVED = ".removed"
-"""So does `shardkv peer remove`."""
-INSIDE = "replaced"
-"""The old data is in this directory inside the peer's own, if that cannot be renamed."""
 DEPTH = 2
 """How far below a directory the folders of machines are looked for."""
 
@@ -94,7 +89,7 @@ def scope_of(paths: Iterable[Path]) -> Scope:
             own += [_machine(folder) for folder in below]
             inside = [one for folder in below for one in _peers_in(folder)]
         folders += own
-        aside += [one for one in inside if one.name.endswith((ASIDE, REMOVED))]
+        aside += [one for one in inside if one.name.endswith((REPLACED, REMOVED))]
         lost += sorted({*filter(_is_empty, inside), *(one for folder in own for one in _absent(folder))} - {*aside})
         found = [one for one in inside if one not in aside and one not in lost]
         aside += [one / INSIDE for one in found if _is_peer(one / INSIDE)]
@@ -169,7 +164,7 @@ def start_command(place: Path) -> str:
 def replace_command(place: Path, name: str) -> str:
     """The words for giving the peer `name` a new disk in this directory. That deletes what was kept the last time."""
     command = f"`shardkv peer replace {name} --dir {quote(str(place.parent))}`"
-    kept = [one for one in (place.with_name(place.name + ASIDE), place / INSIDE) if _is_peer(one)]
+    kept = [one for one in (place.with_name(place.name + REPLACED), place / INSIDE) if _is_peer(one)]
     return command + move_first(kept) + (f", then {start_command(place)}" if is_served(place) else "")
 
 

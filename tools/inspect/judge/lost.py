@@ -19,9 +19,11 @@ from functools import cached_property
 from itertools import groupby
 from pathlib import Path
 
-from shardkv.places import peer_name, split_name
+from shardkv.places import peer_name
 from shardkv.protocol import continues, first_count
 from shardkv.raftlog.types import LogId
+from shardkv.tools.cluster.claim import REMOVED, REPLACED
+from shardkv.tools.cluster.unfinished import gid_in
 from shardkv.tools.failure import UNREACHABLE, fail
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
@@ -117,9 +119,7 @@ class _Search:
                 UNREACHABLE,
             )
         given = [
-            disk
-            for disk in disks
-            if disk.place not in scope.aside and disk.place.suffix not in (".replaced", ".removed")
+            disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
         ]
         self.members = sort_out(self._at_home(given, scope), scope)
         if any(disk.facts and disk.facts.running for disk in given):
@@ -127,7 +127,7 @@ class _Search:
         known = in_force(self.members.groups.get(0))
         self.stage = known and known.stage
         self.retired = self.stage.retired if self.stage else frozenset()
-        gone = (path for path in scope.lost if (split_name(path.name) or (0,))[0] not in self.retired)
+        gone = (path for path in scope.lost if gid_in(path.name) not in self.retired)
         self.limits += [f"{path} is missing or empty" for path in gone]
         self.logs = {log.disk.place: log for log in self._logs(disks)}
         self.sides: dict[int, Disk] = {}

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog.types import NEAR
+from shardkv.tools.cluster.unfinished import gid_in
 from shardkv.tools.inspect.ask.scope import ClusterFolder, Scope, replace_command
 from shardkv.tools.inspect.facts import Disk, Owner
 from shardkv.tools.inspect.judge.cross_check import Group, fork_between, replacing
@@ -233,15 +234,15 @@ def absent(
         name
         for gid, size in sorted(sizes.items())
         for name in [peer_name(gid, peer) for peer in sorted(groups[gid].needed if gid in groups else ())]
-        or [name for name in named if _gid(name) == gid]
-        or [name for name, _ in scope.expected.values() if _gid(name) == gid]
+        or [name for name in named if gid_in(name) == gid]
+        or [name for name, _ in scope.expected.values() if gid_in(name) == gid]
         or [peer_name(gid, peer) for peer in range(size)]  # as it was when it joined: nothing here knows better
     ]
     missing = [name for name in wanted if name not in there]
     lost = {
         path: path.name
         for path in scope.lost
-        if path.name not in there and _gid(path.name) not in retired and _may_vote(path.name, groups)
+        if path.name not in there and gid_in(path.name) not in retired and _may_vote(path.name, groups)
     }
     for path, (name, incarnation) in scope.expected.items():
         if name in missing and name not in lost.values() and _may_vote(name, groups, incarnation):
@@ -249,21 +250,17 @@ def absent(
     missing = [name for name in missing if name not in lost.values()]
     if (whole := next((folder for folder in scope.folders if folder.whole), None)) is not None:
         used = sizes.keys() - (whole.removed - (known.stage.groups.keys() if known else set()))
-        lost |= {whole.path / name: name for name in missing if _gid(name) in used}
+        lost |= {whole.path / name: name for name in missing if gid_in(name) in used}
         missing = []
     for path, name in sorted(lost.items()):
-        yield _lost(path, name, groups.get(_gid(name)), sizes.get(_gid(name), 0))
+        yield _lost(path, name, groups.get(gid_in(name)), sizes.get(gid_in(name), 0))
     unseen = [listed(missing)] if missing else []
-    if groups and 0 not in groups and not any(_gid(name) == 0 for name in (*there, *lost.values())):
+    if groups and 0 not in groups and not any(gid_in(name) == 0 for name in (*there, *lost.values())):
         unseen.append("the controllers")
     if unseen:
         text = f"not at hand, and so not compared: {'; '.join(unseen)}"
         advice = "Give the directory of the whole cluster, copies of all peers in one directory, or --connect."
         yield Finding("unchecked", "not-seen", TOGETHER, text, advice=advice)
-
-
-def _gid(name: str) -> int:
-    return (split_name(name) or (-1,))[0]
 
 
 def _may_vote(name: str, groups: Mapping[int, Group], incarnation: int | None = None) -> bool:
@@ -279,7 +276,7 @@ def _lost(path: Path, name: str, group: Group | None, size: int) -> Finding:
     text = f"the directory of {name} is {'empty' if path.is_dir() else 'missing'}"
     left = [] if group is None else group.intact
     voters = f" has {counted(size, 'voter')}" if size else ""
-    evidence = f"group {_gid(name)}{voters}; intact: {listed(left) or 'no peer'}"
+    evidence = f"group {gid_in(name)}{voters}; intact: {listed(left) or 'no peer'}"
     advice = f"If you have it, put it back as it was. {way_on(replace_command(path, name), left, size)}"
     cause = "it was deleted or moved, or its disk is not mounted"
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)

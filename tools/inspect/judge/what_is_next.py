@@ -8,8 +8,9 @@ from pathlib import Path
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.unfinished import Situation, unfinished
-from shardkv.tools.inspect.ask.scope import INSIDE, REMOVED, Scope, move_first
+from shardkv.tools.cluster.claim import INSIDE, REMOVED
+from shardkv.tools.cluster.unfinished import Situation, gid_in, unfinished
+from shardkv.tools.inspect.ask.scope import Scope, move_first
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding
 from shardkv.tools.inspect.judge.member_check import Members
@@ -62,8 +63,7 @@ def what_is_next(
 
 
 def _is_a_controllers(old: Path) -> bool:
-    name = split_name(old.parent.name if old.name == INSIDE else old.stem)
-    return name is not None and not name[0]
+    return gid_in(old.parent.name if old.name == INSIDE else old.stem) == 0
 
 
 def _without_a_majority(members: Members, found: Sequence[Finding]) -> frozenset[int]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from shardkv.places import peer_name
+from shardkv.tools.cluster.claim import REMOVED
 from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.entry_texts import Texts
 from shardkv.tools.inspect.ask.forks import Fork
@@ -142,7 +143,7 @@ def _peers(
         members = _members(group) or {name: True for its, name in sorted(named) if its == gid}
         for trace in group:
             is_member = members.get(peer_name(gid, trace.head["peer"]), True)
-            name = trace.name if is_member or trace.name.endswith(".removed") else f"{trace.name} (removed)"
+            name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
             yield Lane(name, _life(events[trace.name], begin, end), group_name(gid))
         for name in sorted(members.keys() - {trace.name for trace in group} - _removed_ones(group, members)):
             kind, text = ("gone", "is lost, or not at hand") if members[name] else ("removed", "was removed")
