@@ -50,7 +50,8 @@ class ControllerCaller(GroupCaller):
 
     def __init__(self, rpc: RpcClient, addresses: Sequence[str], *, rng: Random) -> None:
         super().__init__(rpc, 0, addresses, rng=rng)
-        self.peers: Callable[[], Sequence[tuple[int, str]]] = tuple
+        listed = addresses.others if isinstance(addresses, Contacts) else ()
+        self.peers: Callable[[], Sequence[tuple[int, str]]] = lambda: listed
         """Returns the group and the address of other peers of the cluster."""
         self.epoch = 0
         """The highest that a controller has told `ask_all`."""
@@ -143,13 +144,14 @@ class ControllerCaller(GroupCaller):
         not told its epoch are left out, or they would get the repeats of a call; the leader names the right ones. Raises
         `Unavailable` if new ones answer, but have no leader until the deadline."""
         self._old_s = FRESH_S  # no router looks for such a caller
-        if self._has_chosen or len(self.addresses) + len(self._unheard) == 1:
+        is_lost = bool(self.peers())  # the other peers may name old controllers and new ones
+        if self._has_chosen or (len(self.addresses) + len(self._unheard) == 1 and not is_lost):
             return
         limit_s = inf if deadline_s is None else deadline_s
         with trio.move_on_after(limit_s) as scope:
-            if await self.look(min(ALL_S, limit_s / 2)) is None and self.epoch:
+            if await self.look(min(ALL_S, limit_s / 2)) is None and (self.epoch or is_lost):
                 await self.first_routing(ALL_S)
-        if scope.cancelled_caught and self.epoch:
+        if scope.cancelled_caught and (self.epoch or is_lost):
             raise Unavailable(f"group 0 did not answer in {deadline_s:g} s; last: {self.why}")
         old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch} - {
             self.likely_leader
@@ -248,6 +250,6 @@ def router_of(rpc: RpcClient, addresses: Sequence[str], rng: Random) -> Router:
         return routing
 
     router: Router = Router(rpc, query, rng, lambda: control.why, control.refusal, control.look)
-    listed = addresses.others if isinstance(addresses, Contacts) else ()
+    listed = control.peers()
     control.peers = lambda: list(dict.fromkeys((*router.peers(), *listed)))
     return router

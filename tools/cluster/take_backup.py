@@ -51,14 +51,14 @@ async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float,
     routing = await client.routing(deadline_s=deadline_s)
     config = routing.next or routing.current
     if not routing.current.groups:
-        raise Refused("there is nothing to back up: no group has joined the cluster")
+        raise Refused("there is no backup, because no group serves the shards: `shardkv status` says what comes next")
     if strangers := set(without) - routing.addresses.keys():
         fail(f"--without {min(strangers)}: no such group is a member", USAGE)
     missing = await _left_out(rpc, routing, set(without), deadline_s)
     if len(missing) == len(config.shards):
         fail("--without: no shard is left to back up", USAGE)
     tokens = await client.tokens(deadline_s=deadline_s)
-    info = await GroupCaller(rpc, 0, controllers, rng=SystemRandom()).call(Method.PEER_INFO, [], deadline_s=deadline_s)
+    info = await client._group.call(Method.PEER_INFO, [], deadline_s=deadline_s)
     groups = config.groups or routing.current.groups
     shape = len(controllers_in(info)), len(groups), max(map(len, groups.values()))
     return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens, missing)
