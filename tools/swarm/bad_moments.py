@@ -6,6 +6,7 @@ A drill has a small cluster of its own, without controller peers: those would fi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -14,7 +15,7 @@ import trio
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.config_store import NEXT, ConfigStore
-from shardkv.errors import Maybe, VersionMismatch
+from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.machine.shards import State
 from shardkv.protocol import Code, Freeze, Method, encode_command
 from shardkv.raftlog.limits import NodeLimits
@@ -36,7 +37,7 @@ from shardkv.tools.swarm.drills import (
     has_shard,
 )
 from shardkv.tools.swarm.faults import damaged_in_need
-from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
+from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger, WatchedMachine
 from shardkv.tools.swarm.nemesis import Nemesis
 from shardkv.tools.swarm.old_copy import OldCopy
 from shardkv.tools.swarm.shape import Shape, draw
@@ -75,6 +76,8 @@ async def cancel_after_the_install(scene: Scene) -> None:
         await target._world._until(partial(has_shard, target, move[0], State.SERVING), 0.001)
         first.host.alive = False
         nursery.cancel_scope.cancel()
+    await scene.cluster.client().put("{drill}moved", RIGHT_VALUE)
+    assert await has(scene.cluster, "{drill}moved"), "the source answers a get, while the target takes puts"
     await scene.controller.cancel()
     await scene.controller.init_controller()
     assert await has(scene.cluster, "drill")
@@ -213,6 +216,16 @@ async def freeze_as_a_write(scene: Scene) -> None:
     assert await has(scene.cluster, "drill")
 
 
+async def write_before_the_last_leave(scene: Scene) -> None:
+    """All groups are empty when they are to leave, but a key is written before the change is posted. It must stay."""
+    slow = scene.cluster._controller().controller
+    slow.store = _SlowPost(slow.store, partial(create, scene.cluster, "drill"), arrives=False)
+    with suppress(Refused):
+        await slow.leave(scene.alive)
+    assert (await scene.controller.current())[0].groups, "the last group has left with a key"
+    assert await has(scene.cluster, "drill")
+
+
 Moment = Callable[[Scene], Awaitable[object]]
 
 THREE_PEERS: dict[str, Moment] = {
@@ -233,6 +246,7 @@ MOMENTS: dict[str, Moment] = {
     "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
     **THREE_PEERS,
     **THREE_GROUPS,
+    "a key is written while the last group leaves": write_before_the_last_leave,
 }
 
 
