@@ -6,7 +6,7 @@ A drill has a small cluster of its own, without controller peers: those would fi
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -17,8 +17,9 @@ from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler.config_store import NEXT, ConfigStore
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.machine.shards import State
-from shardkv.protocol import Code, Freeze, Method, encode_command
+from shardkv.protocol import Code, Freeze, Method, Put, encode_command
 from shardkv.raftlog.limits import NodeLimits
+from shardkv.raftlog.machine import Applied, OperationOutcome, plain
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import Versioned, code_in
@@ -46,6 +47,7 @@ from shardkv.tools.watchers_and_holders import Watcher, flood, replace_item
 GIDS = 71, 72, 73
 """No other group of a world has these numbers, so its `watch` can check these, too."""
 TTL_S = 1.0
+WAITING = 3
 
 
 async def _a_move(scene: Scene) -> tuple[int, int]:
@@ -226,12 +228,73 @@ async def write_before_the_last_leave(scene: Scene) -> None:
     assert await has(scene.cluster, "drill")
 
 
+async def lose_a_reply_before_a_move(scene: Scene) -> None:
+    """The source adds to a counter, and its reply is lost. The client sends it again to the target, which must know it."""
+    shard, target = await _a_move(scene)
+    source = scene.cluster.group((await scene.controller.current())[0].shards[shard])
+    host = scene.cluster._client_host()
+    kv, sums = scene.cluster.client(host), []
+
+    async def add() -> None:
+        sums.append(await kv.add("{drill}sum", 1))
+
+    await add()
+    async with trio.open_nursery() as nursery:
+        with source._world.cut((name, host.name) for name in source.names.values()):
+            nursery.start_soon(add)
+            await trio.sleep(0.1)
+            await scene.controller.move(shard, target)
+    assert sums == [1, 2], f"two additions of 1 gave {sums}"
+
+
+async def overwrite_waiting_writes(scene: Scene) -> None:
+    """Writes wait at a leader that is cut off. The next leader puts others in their place, whose replies are not theirs."""
+    group, old, _ = await _roles(scene)
+    node = group.peers[old].node
+    outcomes: list[OperationOutcome] = []
+    with group._world.cut(between([group.names[old]], group.names.values())):
+        for _ in range(WAITING):
+            node.submit(plain(encode_command(Put(b"{drill}lost", b"", None))), outcomes.append)
+            await trio.sleep(0.01)
+        for number in range(WAITING):
+            await create(scene.cluster, f"{{drill}}{number}")
+    await group._world._until(lambda: len(outcomes) == WAITING, 0.05)
+    assert not any(isinstance(one, Applied) for one in outcomes), (
+        f"writes that were overwritten got replies: {outcomes}"
+    )
+
+
+async def read_at_a_new_leader(scene: Scene) -> None:
+    """A leader is cut off when only it knows that a write is committed. The next one is asked before it knows that, too."""
+    group, old, _ = await _roles(scene)
+    await create(scene.cluster, "{drill}before")
+    world, written = group._world, trio.Event()
+    with ExitStack() as stack:
+
+        def cut(outcome: OperationOutcome) -> None:
+            stack.enter_context(world.cut(between([group.names[old]], group.names.values())))
+            written.set()
+
+        group.peers[old].node.submit(plain(encode_command(Put(b"drill", RIGHT_VALUE, 0))), cut)
+        await written.wait()
+        await world._until(lambda: bool({*group.leaders()} - {old}), 0.001)
+        new = max({*group.leaders()} - {old})
+        for peer in group.peers.values():
+            peer.log.conditions = DiskConditions(commit_s=(0.05, 0.05))
+        rpc = world.net.rpc(scene.cluster._client_host())
+        caller = GroupCaller(rpc, group._gid, [group._addresses[new]], rng=scene.rng)
+        reply = await caller.call(Method.GET, [b"drill"], deadline_s=None)
+    assert code_in(reply) is Code.OK, f"a new leader does not show an acknowledged write: {reply}"
+
+
 Moment = Callable[[Scene], Awaitable[object]]
 
 THREE_PEERS: dict[str, Moment] = {
     "a snapshot comes before a flush": snapshot_before_a_flush,
     "a follower is put back behind a write": put_back_behind_a_write,
     "the only copy of a write is damaged": damage_the_only_copy,
+    "waiting writes are overwritten": overwrite_waiting_writes,
+    "a new leader is asked at once": read_at_a_new_leader,
 }
 """These need groups of three."""
 
@@ -244,9 +307,10 @@ MOMENTS: dict[str, Moment] = {
     "a writer sends a freeze": freeze_as_a_write,
     "wrong pages are copied without controller peers": copy_wrong_pages,
     "a waiting change is cancelled without controller peers": cancel_a_waiting_change,
+    "a key is written while the last group leaves": write_before_the_last_leave,
+    "a reply is lost before a move": lose_a_reply_before_a_move,
     **THREE_PEERS,
     **THREE_GROUPS,
-    "a key is written while the last group leaves": write_before_the_last_leave,
 }
 
 
