@@ -57,7 +57,8 @@ class FrameReader:
         self._offset = 0
         found = stream.read(len(magic))
         if found != magic:
-            raise BadFile(f"{name} is not {what} of shardkv")  # its bytes may be those of a token
+            empty = "" if found else ": it is empty"
+            raise BadFile(f"{name} is not {what} of shardkv{empty}")  # its bytes may be those of a token
         self._pass(found)
 
     def _pass(self, data: bytes) -> None:

@@ -54,7 +54,7 @@ def _do(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
 @click.option(
     "--from",
     "source",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=click.Path(exists=True, path_type=Path),
     metavar="FOLDER",
     help="A new cluster begins with all keys of this folder, which `shardkv.open` has made.",
 )
@@ -158,6 +158,8 @@ def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextM
     """The keys of `source`, for the cluster in `folder`. `shards` counts only if there is none yet."""
     if source is None:
         return nullcontext()
+    if source.is_file():
+        fail(f"--from takes a folder, and {source} is a file: for a backup, use `shardkv restore`", USAGE)
     from shardkv.tools.cluster.folder_source import open_source
     from shardkv.tools.cluster.settings import read_manifest
 
@@ -391,7 +393,7 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
         click.echo(f"group {gid} has joined")
     else:
         files = folder / f"server-{gid}-*.toml"
-        click.echo(f"start each of {files} with `shardkv serve --new`")
+        click.echo(f"start each of {files} with `shardkv serve --new`, or peers without files with `--found group`")
         click.echo(f"then `shardkv ctrl join {gid}`, unless it is for `shardkv recover --to {gid}`")
 
 

@@ -180,15 +180,15 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     if lost - {gid_in(name) for name in survivors}:
         sources.append("SURVIVOR_OR_BACKUP")
     commands, words = list(_stops(now, lost)), ["recover", *map(str, sorted(lost)), *(f"--from {at}" for at in sources)]
+    texts.append("Recover the shards" if lost == waiting else "If most are lost for good, recover the shards")
     if not now.members - lost:
         target, more = _target(now)
         commands += more
         words.append(f"--to {target}")
         how = "--found group" if now.empty else "shardkv serve --new"
-        texts += [f"Start the peers of group {target} with `{how}`, and do not let it join"] * (
-            not now.local and target not in now.leading
-        )
-    texts.append("Recover the shards" if lost == waiting else "If most are lost for good, recover the shards")
+        if not now.local and target not in now.leading:
+            when = "Between `group add` and `recover`" if more else "Before `recover`"
+            texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
     return Step("recover", ". ".join(texts), [*commands, _command(now, " ".join(words))], is_due=bool(waiting))
 
 

@@ -2,6 +2,8 @@
 
 import json
 import resource
+import subprocess
+import sys
 import time
 from contextlib import contextmanager
 
@@ -15,6 +17,7 @@ from shardkv.protocol import first_count
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.unfinished import Situation, unfinished
 
 
 def do(*words, code=0):
@@ -52,6 +55,24 @@ def test_a_folder_comes_back_twice_and_gives_out_no_version_again(file, tmp_path
 
 def test_verify_says_that_a_file_is_missing(tmp_path):
     assert "monday.backup does not exist" in do("inspect", "verify", tmp_path / "monday.backup", code=3)
+
+
+def test_verify_says_that_a_file_is_empty(tmp_path):
+    (tmp_path / "b").touch()
+    assert "is not a backup of shardkv: it is empty" in do("inspect", "verify", tmp_path / "b", code=3)
+
+
+def test_up_from_a_backup_points_to_restore(file, tmp_path):
+    command = [sys.executable, "-m", "shardkv", "up", "--detach", "--from", file, "--dir", tmp_path / "new"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 2 and "use `shardkv restore`" in done.stderr and not (tmp_path / "new").exists()
+
+
+def test_the_advice_for_a_lost_group_is_in_the_order_of_doing():
+    lost = frozenset({1})
+    (step,) = unfinished(Situation(num=1, members=lost, groups=lost, down=lost))
+    assert "recover the shards. Between `group add` and `recover`, start the peers of group 2" in step.text
+    assert [command.split()[1] for command in step.commands] == ["group", "recover"]
 
 
 def test_two_restores_above_one_number_have_different_floors(file, tmp_path):
