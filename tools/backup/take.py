@@ -14,12 +14,13 @@ from typing import IO, Any
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
+from shardkv.client.rest import Rest
 from shardkv.client.router import GroupFinder, Router
 from shardkv.errors import Refused, Unavailable, leaves
 from shardkv.methods import TICKET_BYTES
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.window import Window
+from shardkv.raftlog.window import Window, noting_slow_bytes
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
@@ -49,6 +50,7 @@ class ClusterBackup:
         self._wall_ms = wall_ms
         self._deadline_s = deadline_s
         self._window = Window(page_bytes)
+        self._rest = Rest()
         self._progress = progress
         self._patience = trio.CancelScope()
         self._furthest = 0
@@ -107,11 +109,13 @@ class ClusterBackup:
         peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
         page, size = ShardPage(b"", b"", more=True), 0
         while page.more:
-            error = None
+            await self._rest.wait()
+            error, began = None, trio.current_time()
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._catch_up_soon, writer)
-                    found = await self._page(peer, [ticket, index], page.last)
+                    with noting_slow_bytes() as slow_at:
+                        found = await self._page(peer, [ticket, index], page.last)
             except* (Refused, CodecError, StoreError, OSError) as errors:
                 error = leaves(errors)[0]
             if error is not None:
@@ -122,6 +126,8 @@ class ClusterBackup:
             self._unwritten.append(page.entries)
             size += len(page.entries)
             if size > self._furthest:
+                if page.busy:  # not while it catches up with an earlier attempt: that has a deadline
+                    self._rest.after(len(page.entries), max(slow_at, default=began))
                 self._progress("reading", size - self._furthest)
                 self._furthest, self._patience.deadline = size, trio.current_time() + self._deadline_s
         with suppress(Refused):  # without this the view ends by itself
@@ -146,7 +152,7 @@ class ClusterBackup:
             self._why = f"{peer.addresses[0]} has stopped showing it: {reply.why}"
             return None
         self._why = ""
-        page = shard_page_of(after, Reply(Code.OK, (None, *reply.fields)))
+        page = shard_page_of(after, Reply(Code.OK, (None, *reply.fields), reply.tick))
         self._window.took(len(page.entries), trio.current_time() - began)
         return page
 
