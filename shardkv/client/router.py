@@ -309,8 +309,7 @@ class Router:
         """For people, if `group` finds none."""
         if gid := self.owner(shard):
             return f"{UNSERVED}: group {gid} has not started, or was given up (`shardkv recover {gid}`)"
-        new = self._routing is not None and not self._routing.current.num
-        return f"{UNSERVED} (`shardkv ctrl join` adds a group)" + "; if it had keys, run `shardkv ctrl rebuild`" * new
+        return f"{UNSERVED}: `shardkv status` says what comes next"
 
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:
         """The group to ask for a shard. None if no group is known to serve it. Hints count only if `hinted`."""

@@ -196,6 +196,7 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
                 name = f"restore:{reader.verify().digest.hex()}:{floor}"
             await announce(outside_controller(rpc, manifest), name, {1: at[1:2], 2: at[2:]})
         assert "`shardkv status` says what" in await do("backup", tmp_path / "again", "--dir", folder, code=2)
+        assert "`shardkv status` says what" in await do("scan", "--deadline", 3, "--dir", folder, code=3)
         assert "restore was interrupted" in await do("status", "--dir", folder, code=1)
         assert (await do("restore", file, "--dir", folder, "--json"))["floor"] == floor
         assert len(await all_of(folder)) == 20 and not read_manifest(folder).source
