@@ -54,7 +54,7 @@ class FollowerWatch:
 
     def _problem(self, peer: int, progress: Progress) -> str | None:
         long_ago = self._node.clock() - PATIENCE_S
-        if progress.heard < long_ago:
+        if max(progress.heard, progress.moved) < long_ago:  # on a slow link, replies wait behind a long message
             return Problem.CUT_OFF.value
         if progress.needs_snapshot or not progress.counts:
             return Problem.RECOVERING.value

@@ -53,3 +53,18 @@ async def test_a_leader_tells_a_lag_from_being_behind(autojump_clock, nursery):
     assert [one.problem for one in watch.followers()] == [None, "behind", "cut_off", "recovering", "diverged"]
     stuck.match = state.commit
     assert watch.followers()[:2] == [(0, None, 1000), (1, None, 0)]
+
+
+async def test_a_follower_on_a_slow_link_is_behind_while_bytes_move_and_cut_off_when_they_stop(autojump_clock, nursery):
+    slow = Progress(1, heard=0.0)
+    state = SimpleNamespace(commit=5, role=Leader(1, 0.0, {1: slow}, 0.0))
+    comparison = SimpleNamespace(diverged={})
+    watch = FollowerWatch(
+        SimpleNamespace(core=SimpleNamespace(state=state), clock=trio.current_time, comparison=comparison)
+    )
+    nursery.start_soon(watch.run)
+    await trio.sleep(2 * PATIENCE_S)
+    slow.moved = trio.current_time()
+    assert watch.followers() == [(1, "behind", 5)]
+    await trio.sleep(PATIENCE_S + LOOK_S)
+    assert watch.followers() == [(1, "cut_off", 5)]
