@@ -83,7 +83,7 @@ def _lines(health: Health) -> Iterator[str]:
         for row in group.rows:
             applied = row["applied"][1] if "applied" in row else ""
             role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
-            role = "learner" if row["peer"] in group.problems.keys() - group.voters else role
+            role = "learner" if row["peer"] in group.learners else role
             yield f"{row['name']:<12} {state_word(row):<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
             waits = health.empty.get(row["name"], "")
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):

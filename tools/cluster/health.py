@@ -21,6 +21,10 @@ STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS})
 """With these a peer still votes, and stores what its leader sends."""
 ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY})
 """The peer has not told its status. Each is also a `state` of its row."""
+NOT_REMOVED = (
+    "the newest log does not have it as a member, but no peer knows that its removal is committed: keep its files"
+)
+"""Until then the removal may be truncated, and the peer may even lead."""
 
 
 @dataclass(frozen=True)
@@ -29,8 +33,10 @@ class GroupHealth:
 
     gid: int
     rows: Sequence[PeerRow]
-    """Its members, and the peers that are known but no longer belong to it. Those have the state `removed`."""
+    """Its members, and the peers that are known but whose removal is committed. Those have the state `removed`."""
     voters: frozenset[int]
+    """As the newest log has them. Raft goes by that, committed or not."""
+    learners: frozenset[int]
     leader: AnsweredRow | None
     """None if the group cannot serve: nobody leads, or no majority answers."""
     problems: dict[int, dict[Problem, str]]
@@ -38,7 +44,7 @@ class GroupHealth:
 
     @property
     def members(self) -> list[PeerRow]:
-        """The rows of the voters and learners."""
+        """The rows of the voters and learners, and of a peer whose removal is not committed."""
         return [row for row in self.rows if row["state"] != "removed"]
 
     @property
@@ -70,7 +76,8 @@ class GroupHealth:
 
 def members_told(rows: Iterable[PeerRow]) -> list[Member] | None:
     """A group's members, as its leader knows them, or else the peer with the most recent log. None if no peer tells them.
-    (A leader of an earlier release does not, but its group cannot change its members either.)"""
+    (A leader of an earlier release does not, but its group cannot change its members either.) The last change may not be
+    committed."""
     telling = [row for row in running(rows) if row.get("members")]
     best = max(telling, key=lambda row: (row["last"][0], row["role"] == "leader", row["last"][1]), default=None)
     return None if best is None else [Member(*member[:3]) for member in best["members"]]
@@ -84,8 +91,9 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
     """`rows` must have each member that `members_told` names. A peer is behind if it has not applied the index `goal`; by
     default that is the leader's commit index."""
     members = [row for row in rows if row["state"] != "removed"]
-    learners = {member.peer for member in members_told(rows) or () if not member.votes}
-    voters = frozenset(row["peer"] for row in members) - learners
+    told = members_told(rows) or [Member(row["peer"], True, None) for row in members]
+    voters = frozenset(member.peer for member in told if member.votes) & {row["peer"] for row in members}
+    learners = frozenset(member.peer for member in told if not member.votes)
     answering = running(members)
     leader = max((row for row in answering if row["role"] == "leader"), key=lambda row: row["term"], default=None)
     if not _is_majority(answering, voters):
@@ -95,7 +103,9 @@ def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> G
         found = problems[row["peer"]] = dict(_own_problems(row, answering, len(voters)))
         if leader is not None and found.keys() <= STILL_COUNTS:
             found.update(_as_follower(row, leader, leader["commit"] if goal is None else goal))
-    return GroupHealth(gid, rows, voters, leader, problems)
+    for peer in problems.keys() - voters - learners:  # no leader with the newest log sends it anything
+        problems[peer][min(problems[peer].keys() & ABSENT, default=Problem.CUT_OFF)] = NOT_REMOVED
+    return GroupHealth(gid, rows, voters, learners, leader, problems)
 
 
 def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -> Iterator[tuple[Problem, str]]:

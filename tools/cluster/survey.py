@@ -22,6 +22,7 @@ from shardkv.client.router import Routing
 from shardkv.ctrler import api
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import KvError, Unavailable
+from shardkv.peer.members import GroupMembers, members_at
 from shardkv.peer.status import PATIENCE_S, EmptyPeer, PeerStatus
 from shardkv.places import peer_name, read_contact, split_name
 from shardkv.raftlog.net.access import Token
@@ -217,6 +218,8 @@ class _Round:
         """By address: the controllers in whose place newer ones answer."""
         self._empty: dict[tuple[int, int], tuple[str, EmptyPeer]] = {}
         """The peers without a disk, each with the address where it has said so."""
+        self._committed: dict[tuple[int, str], GroupMembers | None] = {}
+        """By group and address, for `_best`. None if that peer has not told them."""
 
     async def run(self) -> Health:
         """See `survey_at`."""
@@ -321,15 +324,48 @@ class _Round:
 
     async def _find_members(self, gids: Sequence[int]) -> None:
         """Look for the members that have not answered, wherever somebody says that they are."""
-        while await self._ask([address for gid in gids for address in self._hints(gid)]):
+        while await self._ask([address for gid in gids for address in self._hints(gid)]) or await self._ask_committed(
+            gids
+        ):
             pass
+
+    async def _ask_committed(self, gids: Sequence[int]) -> bool:
+        """A status has the members at the end of a log. Ask for the committed ones, too. Returns whether any were missing."""
+
+        async def ask(at: tuple[int, str]) -> None:
+            self._committed[at] = (await members_at(self._rpc, at[0], [at[1]], PROBE_S)).get(at[1])
+
+        new = [at for at in map(self._best, gids) if at[1] and at not in self._committed]
+        async with trio.open_nursery() as nursery:
+            for at in new:
+                nursery.start_soon(ask, at)
+        return bool(new)
+
+    def _best(self, gid: int) -> tuple[int, str]:
+        """The group, and the address of its peer that has committed the most; "" if none tells members."""
+        telling = [
+            (one["commit"], address) for address, one in self._answers.get(gid, {}).values() if one.get("members")
+        ]
+        return gid, max(telling, default=(0, ""))[1]
+
+    def _not_removed(self, gid: int) -> dict[int, str]:
+        """The committed members, and the peers that answer and are not known to be removed. With their addresses."""
+        answers, agreed = self._answers[gid], self._committed.get(self._best(gid))
+        if agreed is None:
+            return {peer: address for peer, (address, _) in answers.items()}
+        members = agreed.membership
+        return {peer: agreed.addresses.get(peer, "") for peer in members.peers} | {
+            peer: address
+            for peer, (address, status) in answers.items()
+            if peer >= members.next_id and members.is_near(status["incarnation"])
+        }
 
     def _hints(self, gid: int) -> list[str]:
         answers = self._answers.get(gid, {})
-        missing = self._members(gid).keys() - answers.keys()
+        missing = {peer: address for peer, address in self._members(gid).items() if peer not in answers}
         told = [member for _, status in answers.values() for member in status.get("members", ())]
         hints = [address for peer, _, address, *_ in told if peer in missing and address]
-        return [*hints, *self._named.get(gid, ())] if missing else []
+        return [*hints, *filter(None, missing.values()), *self._named.get(gid, ())] if missing else []
 
     def _members(self, gid: int) -> dict[int, str]:
         """The members of a group, each with its most likely address. If no peer tells them, they are those of the file,
@@ -337,7 +373,8 @@ class _Round:
         listed = self._listed.get(gid, {})
         answered = [peer_row(gid, peer, *answer, None) for peer, answer in self._answers.get(gid, {}).items()]
         if (told := members_told(answered)) is not None:
-            return {member.peer: listed.get(member.peer) or member.address or "" for member in told}
+            members = self._not_removed(gid) | {member.peer: member.address or "" for member in told}
+            return {peer: listed.get(peer) or address for peer, address in members.items()}
         heard = {peer: address for (group, peer), (address, _) in self._empty.items() if group == gid}
         heard |= {row["peer"]: row["address"] for row in answered}
         return (listed or dict(enumerate(self._named.get(gid, ())))) | heard

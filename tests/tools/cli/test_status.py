@@ -13,10 +13,12 @@ from shardkv.client.router import QUERY, Routing, encode_routing
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Control
 from shardkv.errors import Refused
+from shardkv.peer.members import GroupMembers
 from shardkv.peer.status import PATIENCE_S, WRITES_LOST, PeerStatus
 from shardkv.places import split_name
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, Denied
+from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster import survey
 from shardkv.tools.cluster.members import refuse_if_needed
@@ -43,12 +45,14 @@ class Peers:
 
     def __init__(self, groups, old=False):
         self.said, self.took_s, self.meanwhile = {}, 0.0, lambda now: None
+        self.committed = dict(groups)
         for gid, peers in groups.items():
             for peer in peers:
                 self.said[gid, peer] = dict.fromkeys(PeerStatus.__required_keys__) | {
                     "gid": gid,
                     "peer": peer,
                     "cluster": "ab",
+                    "incarnation": 1,
                     "version": "0.4.0",
                     "level": 4,
                     "level_max": 4,
@@ -87,6 +91,12 @@ class Peers:
             raise CallFailed("refused", sent=False)
         if method in (Method.PEER_STATUS, Method.PEER_INFO):
             return [0, json.loads(json.dumps(said))]
+        if method == Method.PEER_MEMBERS:
+            if (peers := self.committed[said["gid"]]) is None:
+                raise CallFailed("no answer", sent=True)
+            members = Membership(tuple(Member(peer, 1) for peer in sorted(peers)), level=4, next_id=max(peers) + 1)
+            addresses = {peer: address(said["gid"], peer) for peer in peers}
+            return [0, *GroupMembers(said["peer"], said["commit"], members, addresses, frozenset()).encode()]
         return {
             QUERY: [0, *encode_routing(self.routing)],
             Control.OVERVIEW: [0, self.due, "", [], []],
@@ -274,6 +284,40 @@ def test_the_members_are_those_of_the_group_and_not_of_the_file(status):
         address(1, 8),
         1,
     )
+
+
+def removing_peer_1():
+    """Only peer 2 has the entry, and peer 0 is down."""
+    peers = Peers({0: [0], 1: [2, 1, 0]})
+    del peers.said[1, 0]
+    members = [[peer, True, address(1, peer)] for peer in (0, 2)]
+    peers.said[1, 2] |= {"last": [12, 51], "members": members, "followers": [[0, "cut_off", 0]]}
+    return peers
+
+
+@pytest.mark.parametrize("listed", [None, {0: 1, 1: 3}])
+@pytest.mark.parametrize(("state", "problem", "answer"), [("running", "cut_off", 2), ("silent", "silent", 1)])
+def test_a_peer_is_not_removed_before_that_is_committed(status, listed, state, problem, answer):
+    peers = removing_peer_1()
+    if state == "silent":
+        del peers.said[1, 1]
+    told = status(peers, listed)
+    assert (told.code, told.rows[1, 1]["state"], told.problems[1, 1]) == (1, state, [problem])
+    assert f"group 1: CANNOT SERVE, {answer} of 3 peers answer" in told.text
+    assert "keep its files" in told.text and "learner" not in told.text
+
+
+@pytest.mark.parametrize(("committed", "state"), [([0, 2], "removed"), (None, "running")])
+def test_a_peer_is_removed_only_if_another_says_that_this_is_committed(status, committed, state):
+    peers = removing_peer_1()
+    peers.committed[1] = committed
+    assert status(peers, {0: 1, 1: 3}).rows[1, 1]["state"] == state
+
+
+def test_a_new_peer_of_which_the_others_have_not_heard_is_not_removed(status):
+    peers = Peers(THREE)
+    peers.said[1, 3] = peers.said[1, 2] | {"peer": 3, "members": [], "last": [0, 0], "mode": "recovering"}
+    assert status(peers, {0: 1, 1: 4}).rows[1, 3]["state"] == "running"
 
 
 def test_a_peer_of_another_cluster_at_a_members_address_is_no_member(status):
