@@ -207,9 +207,11 @@ def _was_cut_off(log: Log) -> bool:
     return bool(log.facts.journal) and not log.facts.running and log.facts.journal[-1].name != "stop"
 
 
-def crashes(groups: Iterable[Group], places: int) -> Iterator[Finding]:
-    """The peers that neither run nor have stopped in good order."""
-    if crashed := [log.label for group in groups for log in group.logs if _was_cut_off(log) and not log.facts.failed]:
+def crashes(groups: Iterable[Group], places: int, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
+    """The peers that neither run, nor have stopped in good order, nor have ended their last run with an error."""
+    died = {place for place, said in words.items() if said and said.dead and said.deaths[-1].ran}
+    logs = (log for group in groups for log in group.logs if log.disk.place not in died)
+    if crashed := [log.label for log in logs if _was_cut_off(log) and not log.facts.failed]:
         who = f"all {places} peers" if len(crashed) == places > 1 else listed(crashed)
         yield Finding("note", "crashed", TOGETHER, f"{who} crashed or got killed: no stop is recorded")
 
@@ -229,13 +231,35 @@ def notes(group: Group) -> Iterator[Finding]:
     for log in group.logs:
         for kind, text in (*_standing(log, group), *_journal(log)):
             yield Finding("note", kind, str(log.disk.place), text)
+    yield from (*_learners(group), *_open_removals(group))
+
+
+def _learners(group: Group) -> Iterator[Finding]:
     newest = max(group.logs, key=lambda log: log.shape.commit, default=None)
-    places = {log.shape.peer: str(log.disk.place) for log in group.logs}
+    logs = {log.shape.peer: log for log in group.logs}
     for peer, _ in newest.facts.learners if newest else ():
-        name = peer_name(group.gid, peer)
-        text = f"{name} is a learner, and does not vote yet" + ": its directory is not at hand" * (peer not in places)
-        advice = f"Start it: it votes when it has caught up. Or give it up: `shardkv peer remove {name} --dir DIR`."
-        yield Finding("note", "learner", places.get(peer, group.place), text, advice=advice)
+        name, log = peer_name(group.gid, peer), logs.get(peer)
+        if log is None:
+            place, first = group.place, "Start it, unless it runs"
+            text = f"{name} is a learner, and does not vote yet: its directory is not at hand"
+        else:
+            place, first = str(log.disk.place), "Wait" if log.facts.running else "Start it"
+            text = "it is a learner, and does not vote yet"
+        advice = f"{first}: it votes when it has caught up. Or give it up: `shardkv peer remove {name} --dir DIR`."
+        yield Finding("note", "learner", place, text, advice=advice)
+
+
+def _open_removals(group: Group) -> Iterator[Finding]:
+    """The stored commit index lags, so the logs may show that a removal is committed."""
+    newest = max(group.logs, key=lambda log: log.shape.last, default=None)
+    if newest is not None and group.commitment.through(newest.shape) < newest.shape.last.index:
+        for name in (peer_name(group.gid, peer) for peer in sorted(group.voters - group.needed)):
+            text = f"the removal of {name} is in the log of {newest.label}, but it is not known to be committed"
+            advice = (
+                f"Keep the files of {name}: the group may still need it. "
+                f"Start the peers of the group, and run `shardkv peer remove {name} --dir DIR` again."
+            )
+            yield Finding("note", "undecided", group.place, text, advice=advice)
 
 
 def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:

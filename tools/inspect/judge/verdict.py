@@ -87,7 +87,7 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     found += what_is_next(
         [*disks, *(one for one in retired if one.place not in scope.aside)], scope, members, known, found
     )
-    found += peer_check.crashes(members.groups.values(), len(disks))
+    found += peer_check.crashes(members.groups.values(), len(disks), words)
     faulty = {one.place for one in between}
     found += (
         note for group in members.groups.values() if group.place not in faulty for note in peer_check.notes(group)

@@ -1,0 +1,58 @@
+"""The notes of `shardkv inspect DIR` about changes of the members, and about how a peer has ended."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from shardkv.raftlog.codec import dumps, pack_membership
+from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership
+from shardkv.tools.inspect.ask.gather import survey
+from shardkv.tools.inspect.judge.cross_check import Group
+from shardkv.tools.inspect.judge.findings import Finding
+from shardkv.tools.inspect.judge.peer_check import notes
+from shardkv.tools.inspect.judge.verdict import judge
+from tests.tools.inspect.made import MEMBERS, Made, note
+from tests.tools.inspect.test_verdict import LOG, own_log, start, write
+
+
+def log_with(members: Membership) -> list[Entry]:
+    return [*LOG, Entry(LogId(2, 10), EntryKind.MEMBERSHIP, dumps(pack_membership(members)))]
+
+
+def notes_of(places: list[Path], running: bool) -> list[Finding]:
+    disks = survey(places)
+    for disk in disks:
+        assert disk.facts and disk.facts.shape
+        disk.facts = replace(disk.facts, running=running, shape=replace(disk.facts.shape, running=running))
+    return list(notes(Group(1, disks)))
+
+
+@pytest.mark.parametrize("running", [False, True])
+@pytest.mark.parametrize("on_a_majority", [False, True])
+def test_a_removal_is_told_until_it_is_committed(tmp_path: Path, running: bool, on_a_majority: bool) -> None:
+    log = log_with(Membership(MEMBERS.voters[::2]))
+    places = write(tmp_path, Made(0, log if on_a_majority else LOG, 9), Made(1, LOG, 9), Made(2, log, 9))
+    told = [one for one in notes_of(places, running) if "removal of server-1-1" in one.text]
+    assert [(one.kind, one.place) for one in told] == [("undecided", "group 1")] * (not on_a_majority)
+    assert all("Keep the files of server-1-1" in one.advice for one in told)
+
+
+@pytest.mark.parametrize(("running", "advice"), [(False, "Start it:"), (True, "Wait:")])
+def test_only_a_learner_that_does_not_run_is_to_be_started(tmp_path: Path, running: bool, advice: str) -> None:
+    log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
+    places = write(tmp_path, *(Made(peer, log, 10) for peer in range(4)))
+    (told,) = notes_of(places, running)
+    assert (told.kind, told.place) == ("learner", str(places[3]))
+    assert told.advice.startswith(advice) and "server-1-3" not in told.text
+
+
+@pytest.mark.parametrize("killed_before", [False, True])
+def test_a_peer_that_has_ended_itself_has_not_crashed(tmp_path: Path, killed_before: bool) -> None:
+    write(tmp_path, Made(0, LOG, 9, journal=[note(0, "start", 1)]), Made(1, LOG, 9), Made(2, LOG, 9))
+    next_start = [{"event": "imported"}] * killed_before
+    own_log(tmp_path, "server-1-0", start(0, 1), *next_start, {"event": "error", "text": "the disk is too slow"})
+    kinds = {one.kind for one in judge([tmp_path]).findings}
+    assert "died" in kinds and ("crashed" in kinds) == killed_before
