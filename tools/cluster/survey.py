@@ -237,11 +237,11 @@ class _Round:
         groups = {gid: judge_group(gid, self._rows(gid), self._goals.get(gid)) for gid in gids}
         known = routing is not None and routing.current.num > 0
         in_use = {0, *configured, *self._answers}
+        silent = {gid for gid, group in groups.items() if all(state_word(row) == "silent" for row in group.rows)}
         unused = frozenset(
             gid
             for gid, group in groups.items()
-            if gid not in in_use
-            and (not group.members or (known and all(state_word(row) == "silent" for row in group.rows)))
+            if gid not in in_use and (not group.members or (gid in silent and (known or gid in start.retired)))
         )
         health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
         health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(self._empty.items())})

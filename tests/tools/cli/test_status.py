@@ -344,6 +344,14 @@ def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
     refuse_if_needed(group, 2)
 
 
+@pytest.mark.parametrize("retired", [frozenset(), frozenset({1})])
+def test_a_group_that_the_file_has_given_up_is_unused_also_without_a_configuration(retired):
+    peers = Peers({0: [0]})
+    peers.routing = Routing(config(0, 0, 0), None, {})
+    start = survey._Start((), {(gid, 0): address(gid, 0) for gid in (0, 1)}, retired=retired)
+    assert virtually(survey._settled, peers, start).unused == retired
+
+
 def test_a_paused_and_a_dead_peer_do_not_count():
     listed = {(gid, peer): address(gid, peer) for gid, peers in {0: [0], 1: range(5)}.items() for peer in peers}
     peers = Peers({0: [0], 1: [0, 1, 2, 3, 4]})
