@@ -152,7 +152,7 @@ class ControllerCaller(GroupCaller):
             if await self.look(min(ALL_S, limit_s / 2)) is None and (self.epoch or is_lost):
                 await self.first_routing(ALL_S)
         if scope.cancelled_caught and (self.epoch or is_lost):
-            raise Unavailable(f"group 0 did not answer in {deadline_s:g} s; last: {self.why}")
+            raise self._timed_out(Unavailable, deadline_s)
         old = {address for address in self.addresses if self._epochs.get(address, 0) < self.epoch} - {
             self.likely_leader
         }

@@ -404,10 +404,15 @@ class GroupCaller:
                 failures += 1
                 attempt_s = next_attempt_s(attempt_s, attempt)
                 await trio.sleep(self.pause(failures))
-        error = Maybe if effect and uncertain else Unavailable
+        raise self._timed_out(Maybe if effect and uncertain else Unavailable, deadline_s)
+
+    def _timed_out(self, kind: type[Maybe | Unavailable], deadline_s: float | None) -> Maybe | Unavailable:
+        """The error at a deadline. A refusal is its cause, if there was one: that does not show that the group is lost."""
         for failed in self._turned_away.copy().values():
-            raise error(f"calls to group {self.gid} were refused for {deadline_s:g} s: {self.refusal()}") from failed
-        raise error(f"group {self.gid} did not answer in {deadline_s:g} s; last: {self.why}")
+            error = kind(f"calls to group {self.gid} were refused for {deadline_s:g} s: {self.refusal()}")
+            error.__cause__ = failed
+            return error
+        return kind(f"group {self.gid} did not answer in {deadline_s:g} s; last: {self.why}")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
         """Commit a command that may be repeated, because it has the number of its change. It has no session. Returns

@@ -26,6 +26,10 @@ class Rest:
         if size_bytes >= REST_BYTES:
             self._until = max(self._until, now + min(now - began, REST_MAX_S))
 
+    def end(self) -> float:
+        """When the next page may begin."""
+        return max(self._until, trio.current_time())
+
     async def wait(self) -> None:
         """Until the next page may begin. Without a rest this is no checkpoint."""
         until = trio.current_time()

@@ -16,6 +16,7 @@ from shardkv.ctrler import api
 from shardkv.errors import Unavailable
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.places import Contacts
+from shardkv.raftlog.net.base import TurnedAway
 from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import simulate
@@ -204,6 +205,22 @@ def test_the_repairs_are_those_of_the_new_controllers_also_in_a_first_call():
         assert (await api.repairs(control))[1] == {2}
 
     after_the_return(body)
+
+
+@pytest.mark.parametrize("others", [[], [(1, "peer:1")]])
+async def test_a_refusal_stays_the_cause_while_other_peers_are_asked(autojump_clock, nursery, others):
+    class Refusing:
+        start_soon = nursery.start_soon
+
+        async def call(self, *_, **__):
+            await trio.sleep(0.01)
+            raise TurnedAway("another authority")
+
+    contacts = Contacts(["controller:1"])
+    contacts.others = others
+    with pytest.raises(Unavailable, match="were refused") as caught:
+        await api.ControllerClient(Refusing(), contacts).query(deadline_s=3)
+    assert isinstance(caught.value.__cause__, TurnedAway)
 
 
 def test_controllers_that_other_peers_name_are_compared_before_a_call():

@@ -237,7 +237,7 @@ def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):
         await old.controller_client().grant("app", Token(bytes(32)), Role.READ)
         new, taken = with_new_controllers(old), []
         control = new.controller_client()
-        with pytest.raises(Unavailable, match="shardkv ctrl rebuild"):
+        with pytest.raises(Unavailable, match="`shardkv status` says what comes next"):
             await new.client(deadline_s=1).get(b"k0")
         with pytest.raises(Refused, match="group 1 has had shards"):
             await control.init({1: old._servers(1)})

@@ -35,6 +35,7 @@ async def test_pages_that_travel_together_rest_together(autojump_clock):
 async def test_a_short_page_needs_no_rest_and_a_stalled_one_no_long_rest(autojump_clock, size, took_s, rest_s):
     rest = Rest()
     rest.after(size, -took_s)
+    assert rest.end() == rest_s
     await rest.wait()
     assert trio.current_time() == rest_s
 

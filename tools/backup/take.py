@@ -129,7 +129,7 @@ class ClusterBackup:
                 if page.busy:  # not while it catches up with an earlier attempt: that has a deadline
                     self._rest.after(len(page.entries), max(slow_at, default=began))
                 self._progress("reading", size - self._furthest)
-                self._furthest, self._patience.deadline = size, trio.current_time() + self._deadline_s
+                self._furthest, self._patience.deadline = size, self._rest.end() + self._deadline_s
         with suppress(Refused):  # without this the view ends by itself
             await peer.attempt(Method.BACKUP_PAGE, [ticket, index, None, 0], repeatable=True)
         return True

@@ -354,7 +354,9 @@ class _Round:
         if agreed is None:
             return {peer: address for peer, (address, _) in answers.items()}
         members = agreed.membership
-        return {peer: agreed.addresses.get(peer, "") for peer in members.peers} | {
+        # If all that the statuses tell is committed, a member that they lack was added since, and is not being removed.
+        is_newer = all(status["last"][1] <= agreed.commit for _, status in answers.values() if status.get("members"))
+        return {peer: agreed.addresses.get(peer, "") for peer in members.peers if peer in answers or not is_newer} | {
             peer: address
             for peer, (address, status) in answers.items()
             if peer >= members.next_id and members.is_near(status["incarnation"])

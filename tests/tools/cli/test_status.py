@@ -314,6 +314,12 @@ def test_a_peer_is_removed_only_if_another_says_that_this_is_committed(status, c
     assert status(peers, {0: 1, 1: 3}).rows[1, 1]["state"] == state
 
 
+def test_a_peer_that_is_added_between_two_questions_is_not_being_removed(status):
+    peers = Peers(THREE)
+    peers.committed[1] = [0, 1, 2, 3]
+    assert "keep its files" not in status(peers).text
+
+
 def test_a_new_peer_of_which_the_others_have_not_heard_is_not_removed(status):
     peers = Peers(THREE)
     peers.said[1, 3] = peers.said[1, 2] | {"peer": 3, "members": [], "last": [0, 0], "mode": "recovering"}
