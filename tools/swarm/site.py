@@ -93,8 +93,9 @@ class Site:
         self._place(self.cluster.group(gid)).start()
         return gid
 
-    def renew(self, kept: int) -> None:
-        """The controllers are lost: start new ones, of which so many have old addresses. The other peers get their list."""
+    def renew(self, kept: int, least: int = 0) -> None:
+        """The controllers are lost: start new ones, of which so many have old addresses. Their incarnations are `least` or
+        greater. The other peers get their list."""
         cluster, old = self.cluster, self.controllers
         old.crash()
         new = cluster.store = self._place(SimGroup(self.world, 0, 3, KvMachine, service=cluster._serve, level=LEVEL))
@@ -105,7 +106,7 @@ class Site:
             for kind in ("log", "state"):
                 self.world._disks.pop((old.names[before], kind), None)
         self.old.append((old, sorted(old.names.keys() - emptied)))
-        new._incarnations = {peer: renewed_incarnation(self._rng.getrandbits(60)) for peer in new.names}
+        new._incarnations = {peer: renewed_incarnation(least + self._rng.getrandbits(60)) for peer in new.names}
         new._membership = Membership(tuple(Member(*one) for one in new._incarnations.items()), level=LEVEL)
         new._controllers = new._addresses
         new.start()
@@ -133,10 +134,11 @@ class Site:
                 raise MembersBroken(f"group {group._gid} refuses {method.name} {args}: {reason_in(reply)}")
             await trio.sleep(0.1)
 
-    async def exchange_a_peer(self, group: SimGroup) -> str:
-        """Add a peer on a new machine, and then remove the oldest. Returns the new address."""
+    async def exchange_a_peer(self, group: SimGroup, like: int | None = None) -> str:
+        """Add a peer on a new machine, and then remove the oldest. It gets the incarnation of the member `like`, or else of
+        that one. Returns the new address."""
         oldest, peer = min(group.names), max(group.names) + 1
-        incarnation = group._incarnations[oldest]  # it must be near to that of a member
+        incarnation = group._incarnations[oldest if like is None else like]  # it must be near to that of a member
         reply = await self._ask(group, Method.PEER_ADD, peer, incarnation)
         group.names[peer], group._incarnations[peer] = self._host(group._gid, peer), incarnation
         group._controllers = group._controllers if group._gid else group._addresses

@@ -7,7 +7,7 @@ of them is known to the script, or asked of the running cluster. Nothing here us
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
 from copy import copy
 from dataclasses import dataclass, field
@@ -31,6 +31,7 @@ from shardkv.tools.backup.restore import Installer, announce, first_config, publ
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import ClusterBackup
+from shardkv.tools.cluster.renewal import MARGIN
 from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.recovery.copies import Cluster, Source, open_sources
 from shardkv.tools.recovery.recovery import Recovery
@@ -131,13 +132,14 @@ class Truth:
         return all(n <= number or self.writes[n][0] != self.writes[number][0] for n in numbers)
 
 
-def operate(seed: int, folder: Path) -> Truth:
-    """Play a case, and write its directories. Seeds that follow each other begin with different operations and layouts."""
+def operate(seed: int, folder: Path, script: Sequence[str] = ()) -> Truth:
+    """Play a case, and write its directories. Seeds that follow each other begin with different operations and layouts.
+    With a `script`, these operations are made, and none is killed."""
 
     async def body(world: SimWorld) -> Truth:
         with ExitStack() as stack:
             operator = _Operator(world, Random(seed), folder, stack)
-            await operator.run(OPERATIONS[seed % len(OPERATIONS)])
+            await operator.run(OPERATIONS[seed % len(OPERATIONS)], script)
             operator.lay_out(LAYOUTS[seed % len(LAYOUTS)])
             return operator.truth
 
@@ -159,14 +161,14 @@ class _Operator:
         self.changed: set[int] = set()
         self.copies = count()
 
-    async def run(self, first: str) -> None:
+    async def run(self, first: str, script: Sequence[str]) -> None:
         site = self.site
         site.cluster._replicas = 3
         gids = [site.add_group() for _ in range(2)]
         await site.control().init({gid: site.cluster._servers(gid) for gid in gids}, deadline_s=None)
         await self.write(KEYS)
-        for name in [first, *self.rng.choices(OPERATIONS, k=self.rng.randrange(3))]:
-            killed = self.rng.random() < 0.35
+        for name in script or [first, *self.rng.choices(OPERATIONS, k=self.rng.randrange(3))]:
+            killed = self.rng.random() < 0.35 and not script
             self.truth.told.append(name + " (killed)" * killed)
             if not await getattr(self, name)(killed):
                 break
@@ -202,11 +204,14 @@ class _Operator:
         gids = [gid for gid in (0, *self.site.living()) if len(self.site.cluster.group(gid).names) > 1]
         return self.site.cluster.group(self.rng.choice([gid for gid in gids if gid not in self.changed] or gids))
 
-    async def exchange(self, killed: bool) -> bool:
-        group = self.some_group()
+    async def exchange_a_controller(self, killed: bool) -> bool:
+        return await self.exchange(killed, self.site.controllers)
+
+    async def exchange(self, killed: bool, group: SimGroup | None = None) -> bool:
+        group = group or self.some_group()
         self.changed.add(group._gid)
         peer, host = min(group.names.items())
-        await self.until_killed(killed, 0.15, partial(self.site.exchange_a_peer, group))
+        await self.until_killed(killed, 0.15, partial(self.site.exchange_a_peer, group, max(group.names)))
         if peer not in group.names:
             self.old.append((self.keep(group, peer, host), peer_name(group._gid, peer), ".removed"))
         return not killed
@@ -275,10 +280,7 @@ class _Operator:
         self.old = [one for one in self.old if int(one[1].split("-")[1]) not in site.lost]
         truth.kept = [] if site.lost else truth.kept
         truth.accepted = False
-        highest = max(site.controllers._incarnations.values())
-        site.renew(kept=0)
-        if min(site.controllers._incarnations.values()) <= highest:  # `ctrl renew` never draws such numbers
-            self.old = [one for one in self.old if not one[1].startswith("server-0-")]
+        site.renew(kept=0, least=MARGIN + max(site.controllers._incarnations[peer] for peer in site.controllers.names))
         self.changed.discard(0)
         await site.controllers.wait_leader()
         rebuild = partial(api.rebuild, site.control(), site.addresses(site.living()), [], None)

@@ -59,6 +59,13 @@ def test_a_few_operations(seed: int, tmp_path: Path) -> None:
     check(tmp_path / "case", operate(seed, tmp_path / "case"))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 7])
+def test_a_controller_that_was_removed_before_a_renewal_is_no_loss(seed: int, tmp_path: Path) -> None:
+    """With these seeds its incarnation is greater than that of a new controller."""
+    check(tmp_path / "case", operate(seed, tmp_path / "case", ("rebuild", "exchange_a_controller", "rebuild")))
+
+
 @pytest.mark.system
 @pytest.mark.long
 @pytest.mark.timeout(3600)

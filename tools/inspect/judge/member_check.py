@@ -56,7 +56,7 @@ def sort_out(disks: Sequence[Disk], scope: Scope) -> Members:
     ours = [*owned, *((disk, disk.owner) for disk in aside if disk.owner and disk.owner.cluster == members.cluster)]
     old = {disk.place: Old(disk, "aside") for disk in aside}
     renewed = {one.disk.place: one for one in _renewed(ours)}
-    refused = dict(_replaced(ours, scope.folders))
+    refused = dict(_replaced(ours, scope.folders, renewed))
     old |= {disk.place: Old(disk, "replaced") for disk, _ in ours if disk.place in refused}
     old |= {one.disk.place: one for one in _removed([one for one in ours if one[0].place not in renewed])} | renewed
     in_use = [(disk, owner) for disk, owner in owned if disk.place not in old]
@@ -164,12 +164,14 @@ def _misplaced(owned: Owned, lost: Sequence[Path]) -> Iterator[Finding]:
             yield Finding("fault", "misplaced", str(disk.place), text, (disk.label,), (), BY_HAND, advice)
 
 
-def _replaced(owned: Owned, folders: Sequence[ClusterFolder]) -> Iterator[tuple[Path, Finding]]:
-    """Disks that their group has given up."""
+def _replaced(
+    owned: Owned, folders: Sequence[ClusterFolder], renewed: Container[Path]
+) -> Iterator[tuple[Path, Finding]]:
+    """Disks that their group has given up. Those from before a renewal know nothing of the present controllers."""
     newest: dict[str, tuple[int, str]] = {}
     told = [(name, number, MANIFEST_FILE) for folder in folders for name, number in folder.incarnations.items()]
     for disk, owner in owned:
-        members = disk.facts.members if disk.facts else ()
+        members = disk.facts.members if disk.facts and disk.place not in renewed else ()
         told += [(peer_name(owner.gid, peer), number, f"the log of {disk.label}") for peer, number in members]
     named = {folder.cluster for folder in folders}
     for name, number, who in told:
@@ -202,15 +204,18 @@ def _removed(owned: Owned) -> Iterator[Old]:
 
 
 def _renewed(owned: Owned) -> Iterator[Old]:
-    """New controllers have the names of the old ones, and incarnations far above all of theirs. Their logs have nothing in
-    common."""
+    """New controllers have the names of the old ones, and incarnations far above those of the last members. One that
+    was removed earlier may have had a greater one. Their logs have nothing in common."""
     known = [
         (disk, owner.incarnation, [number for _, number in disk.facts.members] if disk.facts else [])
         for disk, owner in owned
         if not owner.gid
     ]
-    lowest = max((min(members) for _, _, members in known if members), default=0)
-    yield from (Old(disk, "renewal") for disk, own, members in known if max([own, *members]) <= lowest - NEAR)
+    present = max((members for _, _, members in known if members), key=min, default=[0])
+    for disk, own, members in known:
+        related = any(abs(one - other) < NEAR for one in (own, *members) for other in present)
+        if not related and min([own, *members]) < min(present):
+            yield Old(disk, "renewal")
 
 
 # --- members that are not there --------------------------------------------------------------------------------------
