@@ -16,6 +16,7 @@ import pytest
 
 import shardkv
 from shardkv.protocol import Put
+from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_hard, write_hard
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
@@ -197,6 +198,38 @@ def test_a_majority_that_ran_on_old_copies_is_not_called_fine(tmp_path: Path, ol
     assert found == (["unchecked", "note", "note"] if old == 2 else ["note"])
 
 
+@pytest.mark.parametrize(
+    ("first_ms", "last", "is_old"),
+    [
+        (15, [2, 2], False),  # a new disk
+        (15, [2, 9], False),
+        (-5, [2, 9], True),  # a copy that has run in between
+        (None, [2, 9], False),  # either of them
+        (None, [2, 5], True),
+        (30, [2, 9], False),  # the disk that could tell was replaced since
+        (30, [2, 5], True),
+    ],
+)
+def test_a_new_disk_whose_first_start_is_not_in_the_log_is_no_old_copy(
+    tmp_path: Path, first_ms: int | None, last: list[int], is_old: bool
+) -> None:
+    journal = [] if first_ms is None else [note(first_ms, "start", 0)]
+    for peer in write(tmp_path, *(Made(peer, LOG, 9, journal=journal) for peer in range(3))):
+        stop = {"time": NOON_MS + 10, "event": "stopped"}
+        own_log(tmp_path, peer.name, start(0, 4) | {"last": [2, 5]}, stop, start(20, 2) | {"last": last})
+    assert ("old cop" in run(tmp_path)[1]) == ("old cop" in run("lost", tmp_path)[1]) == is_old
+    assert run("diff", tmp_path)[0] == is_old
+
+
+@pytest.mark.parametrize(("first_ms", "is_old"), [(-5, True), (15, False)])
+def test_a_new_disk_with_no_start_in_the_log_has_not_gone_back(tmp_path: Path, first_ms: int, is_old: bool) -> None:
+    peer, *_ = write(tmp_path, *(Made(peer, LOG, 9, journal=[note(first_ms, "start", 0)]) for peer in range(3)))
+    with closing(LmdbEngine.open(peer / "log", LOG_TABLES, None)) as log, log.write() as txn:
+        txn.put("meta", b"boot", dumps(1))
+    own_log(tmp_path, peer.name, start(0, 4))
+    assert faults(tmp_path) == [("rolled-back", (peer.name,))] * is_old
+
+
 # --- states ----------------------------------------------------------------------------------------------------------
 
 
@@ -276,7 +309,8 @@ def test_a_machine_of_a_larger_cluster_has_lost_nobody(cluster: Path) -> None:
 
 @pytest.mark.process
 def test_a_disk_that_knows_fewer_starts_than_the_peers_own_log_went_back(cluster: Path) -> None:
-    own_log(cluster, "server-1-1", {"event": "recovered", "boot": 7, "term": 2})
+    later_ms = survey([cluster / "server-1-1"])[0].facts.journal[-1].time_ms + 1
+    own_log(cluster, "server-1-1", {"time": later_ms, "event": "recovered", "boot": 7, "term": 2})
     assert faults(cluster) == [("rolled-back", ("server-1-1",))]
     assert run("diff", "--group", 1, cluster)[0] == 1
     with chdir(cluster / "server-1-1"):

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from shardkv.places import log_file, split_name
 from shardkv.tools.inspect.ask.scope import by_its_name
+from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.words import Row
 
 TAIL_BYTES = 4 << 20
@@ -31,11 +33,13 @@ class Death:
 @dataclass(frozen=True)
 class Relapse:
     """A start as a voter, at `time_ms`, on an older disk than the start before had left. `since_ms` is the time of the last
-    event of that one."""
+    event of that one. `ahead`: it found a later entry than that start did. So it has run in between, with its events
+    elsewhere, and may be a new disk."""
 
     since_ms: int
     time_ms: int
     text: str
+    ahead: bool
 
 
 @dataclass(frozen=True)
@@ -70,9 +74,31 @@ def last_words(directory: Path) -> LastWords | None:
         return LastWords(file, unreadable=error.strerror or str(error))
 
 
+def of_these_disks(words: Mapping[Path, LastWords | None], disks: Iterable[Disk]) -> dict[Path, LastWords | None]:
+    """The words without what is only the change to a new disk. That counts its starts from 1 again, and its first one may
+    be missing in the log. Its journal says when that was, until the line is too old."""
+    found = dict(words)
+    for disk in disks:
+        if (said := found.get(disk.place)) is None:
+            continue
+        journal = disk.facts.journal if disk.facts else ()
+        first_ms = next((line.time_ms for line in journal if (line.boot, line.name) == (1, "start")), None)
+        if first_ms is not None and 0 < said.time_ms < first_ms:
+            said = replace(said, boot=0, term=0)
+        found[disk.place] = replace(said, relapses=tuple(one for one in said.relapses if _is_proved(one, first_ms)))
+    return found
+
+
+def _is_proved(relapse: Relapse, first_ms: int | None) -> bool:
+    if first_ms is None or first_ms > relapse.time_ms:  # the present disk cannot tell
+        return not relapse.ahead
+    return first_ms <= relapse.since_ms
+
+
 def _read(file: Path, lines: list[str]) -> LastWords:
     boot = term = began_ms = time_ms = alive_ms = 0
     dead = ran = False
+    last: list[int] = []
     deaths: list[Death] = []
     relapses: list[Relapse] = []
     text: list[str] = []
@@ -87,8 +113,9 @@ def _read(file: Path, lines: list[str]) -> LastWords:
             dead = True
         time_ms, text = _number(event, "time") or time_ms, []
         if kind == "recovered":
+            before, last = last, _numbers(event, "last")
             if older := _older(event, boot, term):
-                relapses.append(Relapse(alive_ms, time_ms, older))
+                relapses.append(Relapse(alive_ms, time_ms, older, last > before))
             boot, term, began_ms = _number(event, "boot"), _number(event, "term"), time_ms
         elif kind == "leader":
             term = _number(event, "term")
@@ -121,6 +148,10 @@ def _event(line: str) -> Row | None:
 
 def _number(event: Row, key: str) -> int:
     return value if type(value := event.get(key)) is int else 0
+
+
+def _numbers(event: Row, key: str) -> list[int]:
+    return [one for one in value if type(one) is int] if isinstance(value := event.get(key), list) else []
 
 
 def _exception(lines: list[str]) -> str:

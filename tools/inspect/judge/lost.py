@@ -27,7 +27,7 @@ from shardkv.tools.cluster.unfinished import gid_in
 from shardkv.tools.failure import UNREACHABLE, fail
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
-from shardkv.tools.inspect.ask.last_words import last_words
+from shardkv.tools.inspect.ask.last_words import last_words, of_these_disks
 from shardkv.tools.inspect.ask.ledger import LAST, Cell, Ledger, Stretch
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.ask.scope import Scope, scope_of
@@ -189,7 +189,7 @@ class _Search:
     def _rollbacks(self, shown: Collection[int]) -> Iterator[str]:
         """What the verdict knows of losses whose writes may be on no disk at hand. `shown`: groups with lost writes."""
         for group in (group for gid, group in self.members.groups.items() if gid):
-            words = {disk.place: last_words(disk.place) for disk in group.disks}
+            words = of_these_disks({disk.place: last_words(disk.place) for disk in group.disks}, group.disks)
             found = [one for one in relapses(group, words) if one.severity != "note"]
             back = [
                 one for disk in group.disks for one in own_log(disk, words[disk.place]) if one.kind == "rolled-back"

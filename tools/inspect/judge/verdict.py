@@ -22,7 +22,7 @@ from typing import get_args
 
 from shardkv.places import MANIFEST_FILE, split_name
 from shardkv.tools.inspect.ask.gather import Progress, examine, read_again, survey
-from shardkv.tools.inspect.ask.last_words import LastWords, last_words
+from shardkv.tools.inspect.ask.last_words import LastWords, last_words, of_these_disks
 from shardkv.tools.inspect.ask.scope import Scope, scope_of
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge import old_check, peer_check
@@ -56,6 +56,7 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     words = {place: last_words(place) for place in scope.places}  # first: a disk is never older than what its log says
     with SpooledTemporaryFile(SPOOL_BYTES) as spool:
         all_disks = examine([*scope.places, *scope.aside], spool, progress)
+        words = of_these_disks(words, all_disks)
         members = sort_out(all_disks, scope)
         known = in_force(members.groups.get(0))
         gids = known.stage.retired if known else frozenset()
@@ -164,6 +165,7 @@ def compare_group(places: Sequence[Path]) -> tuple[Group, list[Finding]]:
     """The peers of one group, and the faults between them that need no look at each record."""
     words = {place: last_words(place) for place in places}
     disks = survey(places)
+    words = of_these_disks(words, disks)
     group = next(iter(sort_out(disks, Scope(tuple(places), (), (), ())).groups.values()), Group(0, ()))
     if any(cross_check(group)) and any(log.facts.running for log in group.logs):
         read_again(disks)
