@@ -28,7 +28,7 @@ from datetime import timedelta
 from functools import partial
 from math import inf
 from opcode import opname
-from types import FrameType, TracebackType
+from types import FrameType, SimpleNamespace, TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 import trio
@@ -523,6 +523,9 @@ class _Exit:
     def __init__(self, function: Callable[..., None]) -> None:
         self.__wrapped__ = function
 
+    def __call__(self, *arguments: Any, **options: Any) -> None:
+        self.__wrapped__(*arguments, **options)
+
     def __get__(self, lock: SyncLock | None, owner: type | None = None) -> Callable[..., None]:
         if lock is None:
             return self.__wrapped__
@@ -545,8 +548,8 @@ class SyncLock:
     block, `LockLost` is raised if the lock was lost. Threads that share this object exclude each other, too.
     """
 
-    def __init__(self, locks: PerProcess[Lock], finished: Callable[[Any], Any]) -> None:
-        self._locks = locks
+    def __init__(self, lock: Lock | PerProcess[Lock], finished: Callable[[Any], Any]) -> None:
+        self._locks = SimpleNamespace(latest=lock, ready=lambda: lock) if isinstance(lock, Lock) else lock
         self._finished = finished
         self._exits: dict[tuple[int, int], Callable[[], object]] = {}
         """By `_place`: the `__exit__` that a `with` statement has just fetched, while that exists."""
