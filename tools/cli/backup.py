@@ -11,7 +11,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, place_options, put_out, run, seeds_of, tell, told_to_end
+from shardkv.tools.cli.common import (
+    dir_option,
+    json_option,
+    need_original,
+    place_options,
+    put_out,
+    run,
+    seeds_of,
+    tell,
+    told_to_end,
+)
 from shardkv.tools.cli.data import has_store
 from shardkv.tools.cluster.fork_server import load_peer_program
 from shardkv.tools.failure import USAGE, fail, warn
@@ -265,6 +275,7 @@ def _into_cluster(
     cluster, manifest, deadline_s = LocalCluster(folder, _tell), read_manifest(folder), options["deadline"]
     if manifest is not None:
         _check_cluster(folder, manifest, options)
+        need_original(folder)
     with closing(_read(file, options["shards"] if manifest is None else manifest.shards, progress)) as keys:
         source = Restore(
             keys, manifest, above=above, tokens=options["tokens"], deadline_s=deadline_s, progress=progress

@@ -16,7 +16,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -111,12 +111,12 @@ def run(work: Callable[[], Awaitable[T]], *, blocks: bool = True) -> T:
     raise AssertionError("one_line_errors lets nothing end the block early")
 
 
-def need_original(folder: Path) -> None:
-    """End the command if the cluster runs from another copy of this directory."""
+def need_original(folder: Path, *, only_calls: bool = False) -> None:
+    """End the command if the cluster runs from another copy of this directory. See `refuse_copy`."""
     from shardkv.tools.cluster.copies import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
 
-    run(lambda: refuse_copy(LocalCluster(folder)))
+    run(lambda: refuse_copy(LocalCluster(folder), only_calls=only_calls))
 
 
 def named_object(option: str, name: str) -> Any:
@@ -262,6 +262,17 @@ async def _found(manifest: Manifest, token: Token | None) -> tuple[str, ...]:
         return await find_controllers(rpc, manifest)
 
 
+async def _answers(manifest: Manifest, token: Token | None) -> bool:
+    from shardkv.raftlog.net.base import Denied
+    from shardkv.tools.cluster.peer_calls import network
+    from shardkv.tools.cluster.present import answering
+
+    with suppress(Denied):  # another cluster has got the ports
+        async with network(manifest.cluster, token) as rpc:
+            return bool(await answering(rpc, manifest))
+    return False
+
+
 def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:
     """The cluster's id (b"" if it is not known), the token to use, and the controllers' addresses, as told or as found
     from the cluster's directory. `folder` may be None only with `connect`."""
@@ -278,9 +289,11 @@ def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | N
     assert folder is not None
     with one_line_errors():
         manifest = need_manifest(folder)
-        if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
-            fail(f"{folder}: none of its peers runs: `shardkv up --detach` starts them", UNREACHABLE)
         token = _token(folder)
+        if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
+            if not run(lambda: _answers(manifest, token)):
+                fail(f"{folder}: none of its peers runs: `shardkv up --detach` starts them", UNREACHABLE)
+            need_original(folder, only_calls=True)
         return manifest.cluster, token, manifest.controllers if manifest.local else run(lambda: _found(manifest, token))
     raise AssertionError("one_line_errors lets nothing end the block early")
 

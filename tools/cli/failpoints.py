@@ -36,7 +36,7 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
         async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
             return await ask(rpc, cluster.address(peer), [failpoint_setting(spec) for spec in specs])
 
-    need_original(folder)
+    need_original(folder, only_calls=True)
     rows = run(work)
     if as_json:
         for name, what, armed, reached in rows:

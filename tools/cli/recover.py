@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
-from shardkv.tools.cli.common import client_options, put_out, run, seeds_of, tell
+from shardkv.tools.cli.common import client_options, need_original, put_out, run, seeds_of, tell
 from shardkv.tools.cli.rebuild import confirm, yes_option
 from shardkv.tools.failure import USAGE, fail
 
@@ -75,6 +75,8 @@ def recover(
         fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", USAGE)
     if both := set(gids) & set(targets):
         fail(f"--to {min(both)}: a lost group never serves again; take a new number", USAGE)
+    if connect is None:
+        need_original(folder)
     cluster, token, controllers = seeds_of(folder, connect)
     order = _Order(sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline)
 

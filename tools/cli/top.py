@@ -171,7 +171,7 @@ def top(every: float, count: int | None, folder: Path, as_json: bool) -> None:
     with one_line_errors():
         cluster = LocalCluster(folder)
         cluster.manifest  # noqa: B018  # raises when there is no cluster
-    need_original(folder)
+    need_original(folder, only_calls=True)
     try:
         run(lambda: _show(cluster, every, count if watched or count else 1, as_json, live))
     except KeyboardInterrupt:

@@ -20,12 +20,15 @@ ANSWER_S = 2.0
 """How long a peer may take to answer."""
 
 
-async def running_elsewhere(cluster: LocalCluster) -> dict[str, str]:
-    """The addresses, by name, of the peers that answer although nobody uses their data in this directory."""
+async def running_elsewhere(cluster: LocalCluster, *, without_data: bool = False) -> dict[str, str]:
+    """The addresses, by name, of the peers that answer although nobody uses their data in this directory. Those
+    `without_data` here count only if that is asked for, and if no peer at all runs from here."""
     manifest = read_manifest(cluster.folder)
     if manifest is None or not manifest.local:
         return {}
     idle = {name: address for name, address in manifest.addresses().items() if _is_idle(cluster, name)}
+    if not without_data or len(idle) < len(manifest.addresses()):
+        idle = {name: address for name, address in idle.items() if has_data(cluster.folder / name)}
     answers = {}
     if idle:
         with suppress(Denied):  # another cluster has got the port
@@ -43,9 +46,9 @@ def _is_idle(cluster: LocalCluster, name: str) -> bool:
     """A peer that `shardkv serve` runs has no locked pid file, but owns its databases."""
     directory = cluster.folder / name
     try:
-        if cluster.process(name).is_running() or not has_data(directory):
+        if cluster.process(name).is_running():
             return False
-        return not any(has_owner(directory / database, strict=True) for database in ("log", "state"))
+        return not has_data(directory) or not any(has_owner(directory / one, strict=True) for one in ("log", "state"))
     except OSError:  # another user's, or a disk that has failed
         return False
 
@@ -59,7 +62,8 @@ def copy_text(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
     )
 
 
-async def refuse_copy(cluster: LocalCluster) -> None:
-    """Raise `ClusterError` if a peer runs from another copy of the directory."""
-    if elsewhere := await running_elsewhere(cluster):
+async def refuse_copy(cluster: LocalCluster, *, only_calls: bool = False) -> None:
+    """Raise `ClusterError` if a peer runs from another copy of the directory. For a command that `only_calls` peers, a
+    folder without their data is no copy: it says where the cluster is."""
+    if elsewhere := await running_elsewhere(cluster, without_data=not only_calls):
         raise ClusterError(copy_text(cluster, elsewhere))

@@ -47,11 +47,33 @@ def test_commands_refuse_a_copy_while_the_original_runs(original):
         for words in REFUSED:
             done = call(*words.split(), "--dir", copy)
             assert done.exit_code == 3 and done.stderr.count("\n") == 1, (words, done.output)
-            assert "another copy" in done.stderr or "none of its peers runs" in done.stderr, words
+            assert "another copy" in done.stderr, words
     finally:
         assert call("down", "--dir", copy).stdout == "0 peers ended\n"
     assert (copy / "cluster.toml").read_text() == (original / "cluster.toml").read_text()
     assert call("status", "--dir", original).exit_code == 0
+
+
+@pytest.mark.slow
+def test_the_files_without_the_data_reach_the_cluster_and_start_nothing(original):
+    files = original.with_name("files")
+    files.mkdir()
+    for name in ("cluster.toml", "admin.token"):
+        shutil.copy(original / name, files)
+    for words in ("put k v", "get k", "status", "ctrl status", "top"):
+        assert call(*words.split(), "--dir", files).exit_code == 0, words
+    shutil.copy(original / "cluster.secret", files)
+    before = {path: path.read_bytes() for path in files.iterdir()}
+    for words in sorted({*REFUSED, "recover 1 --empty --yes"} - {"put k v", "top", "failpoints server-1-0"}):
+        done = call(*words.split(), "--dir", files)
+        assert (done.exit_code, done.stderr.count("\n")) == (3, 1) and "another copy" in done.stderr, (
+            words,
+            done.output,
+        )
+    assert {path: path.read_bytes() for path in files.iterdir()} == before
+    assert call("down", "--dir", original).exit_code == 0
+    done = call("get", "k", "--dir", files)
+    assert done.exit_code == 3 and "none of its peers runs" in done.stderr
 
 
 @pytest.mark.slow
