@@ -16,7 +16,7 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -262,15 +262,18 @@ async def _found(manifest: Manifest, token: Token | None) -> tuple[str, ...]:
         return await find_controllers(rpc, manifest)
 
 
-async def _answers(manifest: Manifest, token: Token | None) -> bool:
+async def _why_silent(manifest: Manifest, token: Token | None) -> str:
+    """Empty if a peer answers."""
     from shardkv.raftlog.net.base import Denied
     from shardkv.tools.cluster.peer_calls import network
     from shardkv.tools.cluster.present import answering
 
-    with suppress(Denied):  # another cluster has got the ports
+    advice = "none of its peers runs: `shardkv up --detach` starts them"
+    try:
         async with network(manifest.cluster, token) as rpc:
-            return bool(await answering(rpc, manifest))
-    return False
+            return "" if await answering(rpc, manifest) else advice
+    except Denied:
+        return f"peers at its addresses refuse its token. If those are of another cluster, {advice}"
 
 
 def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:
@@ -291,8 +294,8 @@ def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | N
         manifest = need_manifest(folder)
         token = _token(folder)
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
-            if not run(lambda: _answers(manifest, token)):
-                fail(f"{folder}: none of its peers runs: `shardkv up --detach` starts them", UNREACHABLE)
+            if why := run(lambda: _why_silent(manifest, token)):
+                fail(f"{folder}: {why}", UNREACHABLE)
             need_original(folder, only_calls=True)
         return manifest.cluster, token, manifest.controllers if manifest.local else run(lambda: _found(manifest, token))
     raise AssertionError("one_line_errors lets nothing end the block early")

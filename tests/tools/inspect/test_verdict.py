@@ -204,21 +204,23 @@ def test_a_majority_that_ran_on_old_copies_is_not_called_fine(tmp_path: Path, ol
         (15, [2, 2], False),  # a new disk
         (15, [2, 9], False),
         (-5, [2, 9], True),  # a copy that has run in between
-        (None, [2, 9], False),  # either of them
+        (None, [2, 9], None),  # either of them
         (None, [2, 5], True),
-        (30, [2, 9], False),  # the disk that could tell was replaced since
+        (30, [2, 9], None),  # the disk that could tell was replaced since
         (30, [2, 5], True),
     ],
 )
 def test_a_new_disk_whose_first_start_is_not_in_the_log_is_no_old_copy(
-    tmp_path: Path, first_ms: int | None, last: list[int], is_old: bool
+    tmp_path: Path, first_ms: int | None, last: list[int], is_old: bool | None
 ) -> None:
     journal = [] if first_ms is None else [note(first_ms, "start", 0)]
     for peer in write(tmp_path, *(Made(peer, LOG, 9, journal=journal) for peer in range(3))):
         stop = {"time": NOON_MS + 10, "event": "stopped"}
         own_log(tmp_path, peer.name, start(0, 4) | {"last": [2, 5]}, stop, start(20, 2) | {"last": last})
-    assert ("old cop" in run(tmp_path)[1]) == ("old cop" in run("lost", tmp_path)[1]) == is_old
-    assert run("diff", tmp_path)[0] == is_old
+    verdict, may_be_old = " ".join(run(tmp_path)[1].split()), is_old is not False
+    assert ("old cop" in verdict) == ("old cop" in run("lost", tmp_path)[1]) == may_be_old
+    assert ("unless that was a new disk" in verdict) == (is_old is None)
+    assert run("diff", tmp_path)[0] == may_be_old
 
 
 @pytest.mark.parametrize(("first_ms", "is_old"), [(-5, True), (15, False)])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -33,8 +33,8 @@ class Death:
 @dataclass(frozen=True)
 class Relapse:
     """A start as a voter, at `time_ms`, on an older disk than the start before had left. `since_ms` is the time of the last
-    event of that one. `ahead`: it found a later entry than that start did. So it has run in between, with its events
-    elsewhere, and may be a new disk."""
+    event of that one. `ahead`: it found a later entry than that start did. It may be a copy from that run, or a new
+    disk that has run in between with its events elsewhere."""
 
     since_ms: int
     time_ms: int
@@ -85,14 +85,17 @@ def of_these_disks(words: Mapping[Path, LastWords | None], disks: Iterable[Disk]
         first_ms = next((line.time_ms for line in journal if (line.boot, line.name) == (1, "start")), None)
         if first_ms is not None and 0 < said.time_ms < first_ms:
             said = replace(said, boot=0, term=0)
-        found[disk.place] = replace(said, relapses=tuple(one for one in said.relapses if _is_proved(one, first_ms)))
+        found[disk.place] = replace(said, relapses=tuple(_on_this_disk(said.relapses, first_ms)))
     return found
 
 
-def _is_proved(relapse: Relapse, first_ms: int | None) -> bool:
-    if first_ms is None or first_ms > relapse.time_ms:  # the present disk cannot tell
-        return not relapse.ahead
-    return first_ms <= relapse.since_ms
+def _on_this_disk(relapses: Iterable[Relapse], first_ms: int | None) -> Iterator[Relapse]:
+    for one in relapses:
+        if first_ms is None or first_ms > one.time_ms:  # the present disk cannot tell
+            doubt = ", unless that was a new disk whose first start is not in its log"
+            yield replace(one, text=one.text + doubt * one.ahead)
+        elif first_ms <= one.since_ms:
+            yield one
 
 
 def _read(file: Path, lines: list[str]) -> LastWords:
