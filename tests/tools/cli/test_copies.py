@@ -55,7 +55,7 @@ def test_commands_refuse_a_copy_while_the_original_runs(original):
 
 
 @pytest.mark.slow
-def test_the_files_without_the_data_reach_the_cluster_and_start_nothing(original):
+def test_the_files_without_the_data_reach_the_cluster_and_start_nothing(original, monkeypatch):
     files = original.with_name("files")
     files.mkdir()
     for name in ("cluster.toml", "admin.token"):
@@ -71,8 +71,9 @@ def test_the_files_without_the_data_reach_the_cluster_and_start_nothing(original
             done.output,
         )
     assert {path: path.read_bytes() for path in files.iterdir()} == before
-    (files / "admin.token").write_text("ab" * 32)
-    assert "refuse its token" in call("get", "k", "--dir", files).stderr
+    with monkeypatch.context() as patch:
+        patch.setenv("SHARDKV_TOKEN", "ab" * 32)
+        assert "refuse its token" in call("get", "k", "--dir", files).stderr
     assert call("down", "--dir", original).exit_code == 0
     done = call("get", "k", "--dir", files)
     assert done.exit_code == 3 and "none of its peers runs" in done.stderr
