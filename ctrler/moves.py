@@ -544,10 +544,9 @@ class Mover:
                 began = trio.current_time()
                 with noting_slow_bytes() as slow_at:
                     reply = await self._command(target, "copy", chunk)
-                arrived = max(slow_at, default=began)
-                self._page.took(len(chunk.entries), max(read_s, arrived - began))
+                self._page.took(len(chunk.entries), max(read_s, max(slow_at, default=began) - began))
                 if busy or reply.tick:
-                    self._rest.after(len(chunk.entries), arrived)
+                    self._rest.after(len(chunk.entries), began)
                 if reply.code not in (Code.OK, Code.RESUME, Code.INSTALLED):
                     raise self._unexpected(target, shard, "copy", reply)
                 if reply.code is not Code.OK:  # the copy continues at another position, or is complete

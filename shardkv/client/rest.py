@@ -21,7 +21,7 @@ class Rest:
         self._until = float("-inf")
 
     def after(self, size_bytes: int, began: float) -> None:
-        """A page has arrived, and a peer that worked for it is busy. The time on a slow link is before `began`."""
+        """A page has arrived, and a peer that worked for it is busy. Time on the link counts, too: its clients share that."""
         now = trio.current_time()
         if size_bytes >= REST_BYTES:
             self._until = max(self._until, now + min(now - began, REST_MAX_S))

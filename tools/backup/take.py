@@ -20,7 +20,7 @@ from shardkv.errors import Refused, Unavailable, leaves
 from shardkv.methods import TICKET_BYTES
 from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.window import Window, noting_slow_bytes
+from shardkv.raftlog.window import Window
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
@@ -114,8 +114,7 @@ class ClusterBackup:
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._catch_up_soon, writer)
-                    with noting_slow_bytes() as slow_at:
-                        found = await self._page(peer, [ticket, index], page.last)
+                    found = await self._page(peer, [ticket, index], page.last)
             except* (Refused, CodecError, StoreError, OSError) as errors:
                 error = leaves(errors)[0]
             if error is not None:
@@ -127,7 +126,7 @@ class ClusterBackup:
             size += len(page.entries)
             if size > self._furthest:
                 if page.busy:  # not while it catches up with an earlier attempt: that has a deadline
-                    self._rest.after(len(page.entries), max(slow_at, default=began))
+                    self._rest.after(len(page.entries), began)
                 self._progress("reading", size - self._furthest)
                 self._furthest, self._patience.deadline = size, self._rest.end() + self._deadline_s
         with suppress(Refused):  # without this the view ends by itself
