@@ -35,6 +35,7 @@ from shardkv.raftlog.machine import (
     Applied,
     NotLeader,
     NotTaken,
+    Operation,
     OperationOutcome,
     ReplicatedStateMachine,
     Unknown,
@@ -52,6 +53,8 @@ _GET, _WRITE, _MOVE, _READ_SHARD = Method.GET, Method.WRITE, Method.MOVE, Method
 _READS, _READS_ANYWHERE, _WRITES, _WATCHES = Way.READ, Way.READ_ANYWHERE, Way.WRITE, Way.WATCH
 
 _OK, _WRONG_GROUP = int(Code.OK), int(Code.WRONG_GROUP)
+_ENCODED_WRONG_GROUP = bytes([_WRONG_GROUP])
+"""The second byte of an encoded reply is its code."""
 
 BUSY_CALLS, BUSY_MS = 32, 500
 """A peer is busy with clients if it has served one to two times so many calls in this time: about 100 in a second."""
@@ -104,11 +107,14 @@ class GroupServer:
             self._served_ms = (-inf, -inf)
         return self.page_reply(reply)
 
-    def _count(self, code: int) -> None:
-        if code != _WRONG_GROUP:
-            self._served += 1
-            if not self._served % BUSY_CALLS:
-                self._served_ms = self._served_ms[1], self.group.time_ms()
+    def _is_page(self, operation: Operation) -> bool:
+        """The reply of a session ends with its tick, and that of a user's state machine may be any bytes."""
+        return not operation.client and self.machine.moves_shards(operation.command)
+
+    def _count(self) -> None:
+        self._served += 1
+        if not self._served % BUSY_CALLS:
+            self._served_ms = self._served_ms[1], self.group.time_ms()
 
     def on_requests(self, requests: Sequence[Request]) -> None:
         """Handle a batch in order. See `RequestSink`."""
@@ -143,7 +149,8 @@ class GroupServer:
                 elif type(found) is not list:
                     call.reply(self._not_read(found))
                 elif not anywhere:
-                    self._count(found[0])
+                    if found[0] != _WRONG_GROUP:
+                        self._count()
                     call.reply(found)
                 else:
                     call.reply(self._shard_page(call, found) if call.method == _READ_SHARD else found)
@@ -230,9 +237,9 @@ class GroupServer:
             try:
                 body = self.encode(outcome)
                 if call.method == _WRITE:
-                    if type(body) is bytes:
-                        self._count(body[1])  # the second byte of an encoded reply is its code
-                elif len(operation.command) >= REST_BYTES and not operation.client:
+                    if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:
+                        self._count()
+                elif len(operation.command) >= REST_BYTES and self._is_page(operation):
                     body = self.page_reply(body)
                 call.reply(body)
             except Exception as problem:  # noqa: BLE001  # tidy: `fail` raises those that must end the peer
