@@ -130,7 +130,9 @@ async def overtake_a_controller(scene: Scene, *, arrives: bool) -> None:
     slow.store = _SlowPost(slow.store, there_and_back, arrives=arrives)
     num = await slow.move(shard, target)
     config, _ = await scene.controller.current()
-    assert arrives or config.shards[shard] == target, f"a lost post counts as change {num}, and has moved nothing"
+    assert config.shards[shard] == (source if arrives else target), (
+        f"a lost post counts as change {num}, and has moved nothing"
+    )
     assert await has(scene.cluster, "drill")
 
 
@@ -214,7 +216,7 @@ async def freeze_as_a_write(scene: Scene) -> None:
     freeze = Freeze(shard, config.num + 1, target, scene.cluster._servers(target), level=LEVEL)
     caller = GroupCaller(source._world.net.rpc(host), source._gid, source._addresses, rng=scene.rng)
     reply = await caller.call(Method.WRITE, [0, 0, 0, 0, encode_command(freeze)], deadline_s=None)
-    assert code_in(reply) is not Code.OK, f"group {source._gid} took a freeze as a write"
+    assert "is sent as MOVE" in str(reply), f"group {source._gid} took a freeze as a write: {reply}"
     assert await has(scene.cluster, "drill")
 
 
@@ -339,7 +341,10 @@ async def play_moment(world: SimWorld, what: str, hosts: count[int], *, strict: 
         cluster.start_group(gid)
     controller = cluster._controller().controller
     await controller.init_config({gid: cluster._servers(gid) for gid in gids})
-    await MOMENTS[what](Scene(cluster, controller, ledger, gids, rng))
-    for group in cluster._raft_groups():
-        for _, error in group._died:
-            raise error
+    try:
+        played = await MOMENTS[what](Scene(cluster, controller, ledger, gids, rng))
+    finally:  # a dead peer is also why a drill does not end
+        for group in cluster._raft_groups():
+            for _, error in group._died:
+                raise error
+    assert played is not False, "the drill found nothing to do"
