@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.places import DEFAULT_FOLDER, pid_file
+from shardkv.places import DEFAULT_FOLDER, TOKEN_FILE, pid_file
 from shardkv.tools.cli.parameters import apply_rules
 from shardkv.tools.cli.streams import OutputLost, rich_console
 from shardkv.tools.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
@@ -273,7 +273,9 @@ async def _why_silent(manifest: Manifest, token: Token | None) -> str:
         async with network(manifest.cluster, token) as rpc:
             return "" if await answering(rpc, manifest) else advice
     except Denied:
-        return f"peers at its addresses refuse its token. If those are of another cluster, {advice}"
+        return (
+            f"peers at its addresses refuse the token (SHARDKV_TOKEN or {TOKEN_FILE}), or they are others and {advice}"
+        )
 
 
 def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:

@@ -217,9 +217,10 @@ def test_a_new_disk_whose_first_start_is_not_in_the_log_is_no_old_copy(
     for peer in write(tmp_path, *(Made(peer, LOG, 9, journal=journal) for peer in range(3))):
         stop = {"time": NOON_MS + 10, "event": "stopped"}
         own_log(tmp_path, peer.name, start(0, 4) | {"last": [2, 5]}, stop, start(20, 2) | {"last": last})
-    verdict, may_be_old = " ".join(run(tmp_path)[1].split()), is_old is not False
-    assert ("old cop" in verdict) == ("old cop" in run("lost", tmp_path)[1]) == may_be_old
-    assert ("unless that was a new disk" in verdict) == (is_old is None)
+    may_be_old = is_old is not False
+    for words in ((), ("lost",)):
+        told = " ".join(run(*words, tmp_path)[1].split())
+        assert ("old cop" in told, "unless they were new disks" in told) == (may_be_old, is_old is None)
     assert run("diff", tmp_path)[0] == may_be_old
 
 

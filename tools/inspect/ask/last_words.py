@@ -34,7 +34,7 @@ class Death:
 class Relapse:
     """A start as a voter, at `time_ms`, on an older disk than the start before had left. `since_ms` is the time of the last
     event of that one. `ahead`: it found a later entry than that start did. It may be a copy from that run, or a new
-    disk that has run in between with its events elsewhere."""
+    disk that has run in between with its events elsewhere. `of_these_disks` clears it where the disk can tell."""
 
     since_ms: int
     time_ms: int
@@ -92,10 +92,9 @@ def of_these_disks(words: Mapping[Path, LastWords | None], disks: Iterable[Disk]
 def _on_this_disk(relapses: Iterable[Relapse], first_ms: int | None) -> Iterator[Relapse]:
     for one in relapses:
         if first_ms is None or first_ms > one.time_ms:  # the present disk cannot tell
-            doubt = ", unless that was a new disk whose first start is not in its log"
-            yield replace(one, text=one.text + doubt * one.ahead)
-        elif first_ms <= one.since_ms:
             yield one
+        elif first_ms <= one.since_ms:
+            yield replace(one, ahead=False)
 
 
 def _read(file: Path, lines: list[str]) -> LastWords:

@@ -155,6 +155,8 @@ def without_logs(disks: Iterable[Disk], words: Mapping[Path, LastWords | None]) 
 def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[Finding]:
     """Peers that have run on an old disk. That disk has gone on since, so only their own logs still show it."""
     told = [(disk, said) for disk in group.disks if (said := words[disk.place]) and said.relapses]
+    doubt = ", unless they were new disks whose first start is not in the log"
+    doubt *= any(one.ahead for _, said in told for one in said.relapses)
     for moment in sorted((one.time_ms for _, said in told for one in said.relapses), reverse=True):
         evidence = {
             disk.label: f"{said.file} says at {clock(one.time_ms)}: {one.text}"
@@ -163,7 +165,7 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
             if one.since_ms <= moment <= one.time_ms
         }
         if 0 < group.size <= len(evidence):  # all were down at one moment, so none can have filled another
-            text = "all its peers were started on old copies: what was written after those copies is lost"
+            text = f"all its peers were started on old copies{doubt}: what was written after those copies is lost"
             advice = (
                 "If you have the newer directories, keep them: add their paths to `shardkv inspect lost DIR`, which "
                 "lists the lost writes. Putting them back loses what was written since. "
@@ -174,12 +176,15 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
             )
             return
     if group.size and 2 * len(told) > group.size:  # they may have elected a leader before one of them was filled again
-        text = "most of its peers were started on old copies: no disk shows whether acknowledged writes were lost"
+        text = (
+            f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
+        )
         advice = "Compare the latest writes with what your clients know. Then move these peers' files out of logs/."
         yield Finding("unchecked", "went-back", group.place, text, tuple(disk.label for disk, _ in told), advice=advice)
     for disk, said in told:
         last = said.relapses[-1]
         text = f"at {clock(last.time_ms)} it was started on an old copy: {last.text}"
+        text += ", unless that was a new disk whose first start is not in its log" * last.ahead
         yield Finding("note", "went-back", str(disk.place), text)
 
 
