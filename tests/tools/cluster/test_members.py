@@ -167,6 +167,7 @@ async def test_adding_a_voter_again_warns_if_it_is_dead(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await cluster.up(Layout(ctrl_peers=1, groups=1, replicas=3))
+    capsys.readouterr()  # `up` may warn of the token in the environment
     assert await add_peer(cluster, "server-1-2") and not capsys.readouterr().err
     await cluster.kill("server-1-2")
     assert await add_peer(cluster, "server-1-2")
