@@ -337,7 +337,16 @@ class Router:
             return True
         if known is not None and hint.num > known.num:
             del self._hints[shard]
+        self._leave_unlisted(shard)
         return False
+
+    def _leave_unlisted(self, shard: int) -> None:
+        """A peer that the controllers list no more may lead another group with the same number. It would refuse for ever."""
+        if (routing := self._routing) is not None:
+            for gid in (routing.owner(shard, ahead=False), routing.owner(shard, ahead=True)):
+                caller, listed = self._groups.get(gid), routing.addresses.get(gid)
+                if caller is not None and listed and caller.likely_leader not in listed:
+                    caller.likely_leader = listed[0]
 
     def served(self, shard: int, group: GroupCaller) -> None:
         """A group has served the shard. If the running change gives it the shard, ask this group first from now on."""

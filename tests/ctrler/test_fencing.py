@@ -21,6 +21,7 @@ from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
+from shardkv.tools.swarm.twins import start_twin
 from tests.ctrler.test_recovery import IN, disk_of, recover, with_keys
 
 
@@ -233,6 +234,20 @@ def test_controllers_that_other_peers_name_are_compared_before_a_call():
             assert (await api.ControllerClient(rpc_of(old), contacts, Random(seed)).query()).num == num
 
     after_the_return(body)
+
+
+def test_a_client_leaves_a_second_group_that_the_controllers_have_listed_for_a_moment():
+    async def body(world):
+        cluster = await start_cluster(world, groups=1, replicas=1, shards=1)
+        kv = cluster.client(deadline_s=5)
+        await kv.put("key", b"value")
+        twin = start_twin(cluster, 1, "twin")
+        await twin.wait_leader()
+        caller = kv._router._groups[1]
+        caller.addresses, caller.likely_leader = (*twin._addresses, *caller.addresses), twin._addresses[0]
+        assert (await kv.get("key")).value == b"value"
+
+    simulate(body)
 
 
 def test_old_controllers_that_were_down_at_the_first_call_get_no_later_one():
