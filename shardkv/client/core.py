@@ -203,7 +203,7 @@ class ClientCore:
                     if reply is None:
                         await finder.silent(group)
                     elif reply.code is Code.WRONG_GROUP:
-                        await finder.refused(reply)
+                        await finder.refused(group, reply)
                     else:
                         finder.served(group)
                         answered = True

@@ -337,16 +337,14 @@ class Router:
             return True
         if known is not None and hint.num > known.num:
             del self._hints[shard]
-        self._leave_unlisted(shard)
         return False
 
-    def _leave_unlisted(self, shard: int) -> None:
-        """A peer that the controllers list no more may lead another group with the same number. It would refuse for ever."""
-        if (routing := self._routing) is not None:
-            for gid in (routing.owner(shard, ahead=False), routing.owner(shard, ahead=True)):
-                caller, listed = self._groups.get(gid), routing.addresses.get(gid)
-                if caller is not None and listed and caller.likely_leader not in listed:
-                    caller.likely_leader = listed[0]
+    def leave_unlisted(self, group: GroupCaller) -> None:
+        """A peer has refused a shard. If it is listed no more, it may lead another group with the same number, and refuse for
+        ever. The next peer is drawn, because the first may be dead, and be followed by this one."""
+        listed = () if self._routing is None else self._routing.addresses.get(group.gid, ())
+        if group.likely_leader not in listed and (others := [one for one in group.addresses if one in listed]):
+            group.likely_leader = self.rng.choice(others)
 
     def served(self, shard: int, group: GroupCaller) -> None:
         """A group has served the shard. If the running change gives it the shard, ask this group first from now on."""
@@ -459,7 +457,7 @@ class GroupFinder:
             if reply.code is not Code.WRONG_GROUP:
                 self.served(group)
                 return reply
-            await self.refused(reply)
+            await self.refused(group, reply)
 
     async def silent(self, group: GroupCaller) -> None:
         """A group did not reply. When all its peers were silent, the controllers are asked: the group may have left."""
@@ -474,7 +472,7 @@ class GroupFinder:
             self._turn()
             self._ask(check=bool(group.denied))  # otherwise the group may answer, whatever the controllers say
 
-    async def refused(self, reply: Reply) -> None:
+    async def refused(self, group: GroupCaller, reply: Reply) -> None:
         """The group has replied that it does not serve the shard. Follow its hint, or let the controllers be asked."""
         self._why = f"shard {self.shard} is moving"
         try:
@@ -484,6 +482,7 @@ class GroupFinder:
         if self.router.moved(self.shard, hint):
             self._detour, self._detour_at = False, inf
             return
+        self.router.leave_unlisted(group)
         self._turn()
         self._ask(check=True)
         if self._refusals > 1:

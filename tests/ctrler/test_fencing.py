@@ -250,6 +250,22 @@ def test_a_client_leaves_a_second_group_that_the_controllers_have_listed_for_a_m
     simulate(body)
 
 
+def test_a_client_leaves_a_second_group_also_if_the_peer_before_it_is_dead():
+    async def body(world):
+        cluster = await start_cluster(world, groups=1, replicas=3, shards=1)
+        kv = cluster.client(deadline_s=30)
+        await kv.put("key", b"value")
+        twin = start_twin(cluster, 1, "twin")
+        await twin.wait_leader()
+        cluster.group(1).crash(0)
+        await cluster.group(1).wait_leader()
+        caller, (dead, *others) = kv._router._groups[1], cluster.group(1)._addresses
+        caller.addresses, caller.likely_leader = (twin._addresses[0], *others, dead), twin._addresses[0]
+        assert (await kv.get("key")).value == b"value"
+
+    simulate(body, seed=1)
+
+
 def test_old_controllers_that_were_down_at_the_first_call_get_no_later_one():
     async def body(old, new):
         old.store.crash()
