@@ -88,3 +88,20 @@ def test_only_clients_that_are_served_make_a_transfer_rest(monkeypatch, operatio
 
     simulate(body, seed=1)
     assert bool(rested) == rests
+
+
+def test_the_rest_after_a_shard_is_no_part_of_the_next_shards_deadline():
+    class SlowAndBusy(ClusterBackup):
+        async def _page(self, *args):
+            await trio.sleep(1.2)
+            return (await super()._page(*args))._replace(busy=True)
+
+    async def body(world):
+        kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1, shards=2)).client()
+        for key in {shard_of(key, 2): key for key in (b"k%d" % n for n in range(50))}.values():
+            await kv.put(key, bytes(20_000))
+        stream = BytesIO()
+        await SlowAndBusy(kv._router, lambda: 0, deadline_s=2).write(stream, Header(b"id", 2, 1, 0))
+        assert stream.tell() > 40_000
+
+    simulate(body)

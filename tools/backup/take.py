@@ -69,7 +69,7 @@ class ClusterBackup:
                 continue
             finder = GroupFinder(self._router, shard)
             self._furthest = 0
-            with trio.move_on_after(self._deadline_s) as self._patience:
+            with trio.move_on_at(self._rest.end() + self._deadline_s) as self._patience:
                 await finder.start()
                 while not await self._shard(finder, writer):
                     await trio.sleep(AGAIN_S)
