@@ -224,6 +224,19 @@ def test_a_new_disk_whose_first_start_is_not_in_the_log_is_no_old_copy(
     assert run("diff", tmp_path)[0] == may_be_old
 
 
+@pytest.mark.parametrize(("peers", "words"), [(3, "all its peers"), (2, "most of its peers")])
+def test_an_earlier_doubt_does_not_weaken_what_the_logs_prove(tmp_path: Path, peers: int, words: str) -> None:
+    def stop(ms):
+        return {"time": NOON_MS + ms, "event": "stopped"}
+
+    for n, peer in enumerate(write(tmp_path, *(Made(peer, LOG, 9, journal=[]) for peer in range(3)))[:peers]):
+        doubtful = [start(-900, 7) | {"last": [2, 1]}, stop(-800)] * (n == 0)
+        own_log(
+            tmp_path, peer.name, *doubtful, start(0, 4) | {"last": [2, 5]}, stop(10), start(20, 2) | {"last": [2, 5]}
+        )
+    assert f"{words} were started on old copies: " in " ".join(run(tmp_path)[1].split())
+
+
 @pytest.mark.parametrize(("first_ms", "is_old"), [(-5, True), (15, False)])
 def test_a_new_disk_with_no_start_in_the_log_has_not_gone_back(tmp_path: Path, first_ms: int, is_old: bool) -> None:
     peer, *_ = write(tmp_path, *(Made(peer, LOG, 9, journal=[note(first_ms, "start", 0)]) for peer in range(3)))

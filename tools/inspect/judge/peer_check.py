@@ -156,15 +156,13 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
     """Peers that have run on an old disk. That disk has gone on since, so only their own logs still show it."""
     told = [(disk, said) for disk in group.disks if (said := words[disk.place]) and said.relapses]
     doubt = ", unless they were new disks whose first start is not in the log"
-    doubt *= any(one.ahead for _, said in told for one in said.relapses)
     for moment in sorted((one.time_ms for _, said in told for one in said.relapses), reverse=True):
-        evidence = {
-            disk.label: f"{said.file} says at {clock(one.time_ms)}: {one.text}"
-            for disk, said in told
-            for one in said.relapses
-            if one.since_ms <= moment <= one.time_ms
-        }
+        then = [
+            (disk, said, one) for disk, said in told for one in said.relapses if one.since_ms <= moment <= one.time_ms
+        ]
+        evidence = {disk.label: f"{said.file} says at {clock(one.time_ms)}: {one.text}" for disk, said, one in then}
         if 0 < group.size <= len(evidence):  # all were down at one moment, so none can have filled another
+            doubt *= any(one.ahead for _, _, one in then)
             text = f"all its peers were started on old copies{doubt}: what was written after those copies is lost"
             advice = (
                 "If you have the newer directories, keep them: add their paths to `shardkv inspect lost DIR`, which "
@@ -176,6 +174,7 @@ def relapses(group: Group, words: Mapping[Path, LastWords | None]) -> Iterator[F
             )
             return
     if group.size and 2 * len(told) > group.size:  # they may have elected a leader before one of them was filled again
+        doubt *= 2 * sum(not all(one.ahead for one in said.relapses) for _, said in told) <= group.size
         text = (
             f"most of its peers were started on old copies{doubt}: no disk shows whether acknowledged writes were lost"
         )
