@@ -272,10 +272,8 @@ async def _why_silent(manifest: Manifest, token: Token | None) -> str:
     try:
         async with network(manifest.cluster, token) as rpc:
             return "" if await answering(rpc, manifest) else advice
-    except Denied:
-        return (
-            f"peers at its addresses refuse the token (SHARDKV_TOKEN or {TOKEN_FILE}), or they are others and {advice}"
-        )
+    except Denied as why:
+        return f"{why}. The token is SHARDKV_TOKEN or {TOKEN_FILE}. If the peers at its addresses are others, {advice}"
 
 
 def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:

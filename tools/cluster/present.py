@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 async def answering(rpc: RpcClient, manifest: Manifest, timeout_s: float = PROBE_S) -> list[PeerStatus]:
-    """The state of each peer that answers at an address of the file. Raises `Denied` if all refuse the token."""
+    """The state of each peer that answers at an address of the file. Raises `Denied` if all handshakes are refused."""
     listed = {address: address for group in manifest.groups.values() for address in group.addresses}
     return list((await peer_statuses(rpc, listed, timeout_s)).values())
 

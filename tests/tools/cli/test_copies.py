@@ -1,6 +1,7 @@
 """A command that is given a copy of a cluster's directory does not act on the cluster that runs."""
 
 import json
+import re
 import shutil
 import subprocess
 
@@ -73,7 +74,7 @@ def test_the_files_without_the_data_reach_the_cluster_and_start_nothing(original
     assert {path: path.read_bytes() for path in files.iterdir()} == before
     with monkeypatch.context() as patch:
         patch.setenv("SHARDKV_TOKEN", "ab" * 32)
-        assert "refuse the token (SHARDKV_TOKEN" in call("get", "k", "--dir", files).stderr
+        assert re.search(r"refused: .* token.*\. The token is SHARDKV_TOKEN", call("get", "k", "--dir", files).stderr)
     assert call("down", "--dir", original).exit_code == 0
     done = call("get", "k", "--dir", files)
     assert done.exit_code == 3 and "none of its peers runs" in done.stderr
