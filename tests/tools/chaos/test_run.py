@@ -16,6 +16,7 @@ from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.cluster import own, saw_fork
+from shardkv.tools.chaos.faults import STRUCK_S
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page
@@ -128,8 +129,8 @@ def test_a_store_that_does_not_sync_is_found_by_a_disk_that_forgets(tmp_path: Pa
     assert any("illegal" in line or "server-1-0" in line for line in outcome.findings)
 
 
-SWALLOWS = """
-import sys
+SWALLOWS = f"""
+import sys, time
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.serve import main
 committed = LmdbEngine._commit
@@ -139,6 +140,7 @@ def commit(self, *args):
         committed(self, *args)
     except Exception:
         self._over = before
+        time.sleep({STRUCK_S + 1})  # or the gap in its log may end it, as if the error had done that
 LmdbEngine._commit = commit
 sys.exit(main(sys.argv[1:]))
 """
@@ -156,7 +158,7 @@ def test_a_peer_that_goes_on_after_a_failed_sync_is_a_violation(tmp_path: Path) 
 
     outcome = played(tmp_path, watch=watch, faults="disk-error", cycles=12)
     assert outcome.verdict != PASSED
-    assert any("it is still there" in line or "illegal" in line for line in outcome.findings), outcome.findings
+    assert any("it is still there" in line for line in outcome.findings), outcome.findings
 
 
 LOSES_ITS_STATE = """

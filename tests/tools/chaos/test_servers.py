@@ -226,8 +226,8 @@ def test_etcd_passes_and_is_caught_when_clients_read_without_consensus(tmp_path:
     )
     assert code == 0 and found["verdict"] == PASSED, found["findings"]
     # Old values need a follower that is cut off while the others write, and etcd chooses its leader at random. This seed
-    # cuts off each member in turn, for more than a second.
-    words = ["--cycles", "3", "--faults", "partition-minority", "--seed", "2134"]
+    # begins by cutting off each member in turn, for more than a second. A busy machine writes too little in one such round.
+    words = ["--cycles", "12", "--faults", "partition-minority", "--seed", "2134"]
     code, found = example("etcd_system:StaleReads", tmp_path / "b", *words)
     assert code == 1 and "illegal" in str(found["findings"])
 
