@@ -479,10 +479,10 @@ class GroupFinder:
             hint = hint_of(reply)
         except CodecError as error:
             raise another_format(error) from error
+        self.router.leave_unlisted(group)
         if self.router.moved(self.shard, hint):
             self._detour, self._detour_at = False, inf
             return
-        self.router.leave_unlisted(group)
         self._turn()
         self._ask(check=True)
         if self._refusals > 1:

@@ -11,11 +11,13 @@ import trio
 
 from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ALL_S, ControllerCaller
+from shardkv.client.group_caller import Attempt, GroupCaller
 from shardkv.client.router import FRESH_S
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.places import Contacts
+from shardkv.protocol import Code
 from shardkv.raftlog.net.base import TurnedAway
 from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.network import NetConditions
@@ -262,6 +264,29 @@ def test_a_client_leaves_a_second_group_also_if_the_peer_before_it_is_dead():
         caller, (dead, *others) = kv._router._groups[1], cluster.group(1)._addresses
         caller.addresses, caller.likely_leader = (twin._addresses[0], *others, dead), twin._addresses[0]
         assert (await kv.get("key")).value == b"value"
+
+    simulate(body, seed=1)
+
+
+def test_a_client_leaves_a_second_group_also_if_that_names_another_owner(monkeypatch):
+    async def body(world):
+        cluster = await start_cluster(world, groups=2, replicas=1, shards=2)
+        kv = cluster.client(deadline_s=8)
+        await kv.put("first", b"")
+        key = next(key for n in range(50) if kv._router.owner(key := b"k%d" % n) == 1)
+        await kv.put(key, b"value")
+        twin, right = start_twin(cluster, 1, "twin"), GroupCaller.answer
+        await twin.wait_leader()
+        refusal = [int(Code.WRONG_GROUP), kv._router._routing.current.num, 2, list(cluster.group(2)._addresses)]
+
+        async def answer(self, request, server, *more):
+            attempt = await right(self, request, server, *more)
+            return Attempt(refusal, False, "") if server in twin._addresses else attempt
+
+        monkeypatch.setattr(GroupCaller, "answer", answer)
+        caller = kv._router._groups[1]
+        caller.addresses, caller.likely_leader = (*twin._addresses, *caller.addresses), twin._addresses[0]
+        assert (await kv.get(key)).value == b"value"
 
     simulate(body, seed=1)
 
