@@ -98,6 +98,8 @@ class Facts:
     members: tuple[tuple[int, int], ...] = ()
     learners: tuple[tuple[int, int], ...] = ()
     next_id: int = 0
+    last_learners: tuple[tuple[int, int], ...] | None = None
+    """The learners at the end of its log. None in the answer of an older peer."""
     leaders: tuple[tuple[int, int], ...] = ()
     journal: tuple[Line, ...] = ()
     applied: LogId | None = None

@@ -156,7 +156,7 @@ def test_a_state_that_differs_is_mended_by_a_start(site: Advised) -> None:
 def test_a_learner_that_never_came_is_given_up(site: Advised) -> None:
     site.begin("serve", 1)
     site.do("peer", "add", "server-1-1", "--address", f"127.0.0.1:{free_ports(1)[0]}")
-    until(lambda: site.found("learner"))  # the commit index reaches the disk a moment later
+    assert site.found("learner")
     site.verdict(lost={})
     site.follow("learner")
     site.verdict(lost={})

@@ -49,6 +49,16 @@ def test_only_a_learner_that_does_not_run_is_to_be_started(tmp_path: Path, runni
     assert told.advice.startswith(advice) and "server-1-3" not in told.text
 
 
+def test_a_learner_is_told_before_its_commit_is_stored_and_no_longer_once_it_votes(tmp_path: Path) -> None:
+    log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
+    places = write(tmp_path / "added", *(Made(peer, log, 9) for peer in range(3)))
+    assert ["server-1-3 is a learner" in one.text for one in notes_of(places, False)] == [True]
+    votes = dumps(pack_membership(Membership((*MEMBERS.voters, Member(3, 103)))))
+    log = [*log, Entry(LogId(2, 11), EntryKind.MEMBERSHIP, votes)]
+    places = write(tmp_path / "promoted", *(Made(peer, log, 10) for peer in range(4)))
+    assert not notes_of(places, False)
+
+
 @pytest.mark.parametrize("killed_before", [False, True])
 def test_a_peer_that_has_ended_itself_has_not_crashed(tmp_path: Path, killed_before: bool) -> None:
     write(tmp_path, Made(0, LOG, 9, journal=[note(0, "start", 1)]), Made(1, LOG, 9), Made(2, LOG, 9))

@@ -60,6 +60,11 @@ def test_a_few_operations(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_learner_is_told_after_a_crash_right_behind_its_addition(tmp_path: Path) -> None:
+    assert "learner" in check(tmp_path / "case", operate(97, tmp_path / "case"))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 7])
 def test_a_controller_that_was_removed_before_a_renewal_is_no_loss(seed: int, tmp_path: Path) -> None:
     """With these seeds its incarnation is greater than that of a new controller."""

@@ -239,9 +239,11 @@ def notes(group: Group) -> Iterator[Finding]:
 
 
 def _learners(group: Group) -> Iterator[Finding]:
-    newest = max(group.logs, key=lambda log: log.shape.commit, default=None)
+    """Those at the end of the newest log: a membership is in force once it is there, and the stored commit index lags."""
+    if (newest := max(group.logs, key=lambda log: log.shape.last, default=None)) is None:
+        return
     logs = {log.shape.peer: log for log in group.logs}
-    for peer, _ in newest.facts.learners if newest else ():
+    for peer, _ in newest.facts.learners if newest.facts.last_learners is None else newest.facts.last_learners:
         name, log = peer_name(group.gid, peer), logs.get(peer)
         if log is None:
             place, first = group.place, "Start it, unless it runs"

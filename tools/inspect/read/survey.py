@@ -138,7 +138,7 @@ def _failed(peer: OpenPeer) -> Iterator[str]:
 
 
 def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: Unapplied | None) -> Row:
-    found, agreed, unapplied = _shape(peer, log, applied, unapplied)
+    found, agreed, latest, unapplied = _shape(peer, log, applied, unapplied)
     hard = read_hard(log)
     return {
         "shape": asdict(found),
@@ -150,6 +150,7 @@ def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], 
         "members": agreed.voters,
         "learners": agreed.learners,
         "next_id": agreed.next_id,
+        "last_learners": latest.learners,
         "level": agreed.level if agreed.voters else 0,
         "leaders": list(_leaders(log, found)),
         "moves": [[shard, *reached] for shard, reached in unapplied.moves.items()],
@@ -159,8 +160,8 @@ def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], 
 
 def _shape(
     peer: OpenPeer, log: ReadTxn, stored: tuple[LogId, Membership], unapplied: Unapplied | None
-) -> tuple[LogShape, Membership, Unapplied]:
-    """The shape, the membership at its commit index, and what follows the stored state."""
+) -> tuple[LogShape, Membership, Membership, Unapplied]:
+    """The shape, the memberships at its commit index and at its end, and what follows the stored state."""
     hard, intent = read_hard(log), read_intent(log)
     applied, (base, members) = stored[0], read_base(log)
     first, ends = _terms(log, base)
@@ -179,7 +180,7 @@ def _shape(
     incarnation = max(peer.stamp.incarnation, agreed.incarnation_of(peer.stamp.peer) or 0)
     counts = hard.mode is Mode.VOTER
     found = LogShape(peer.stamp.peer, incarnation, hard.term, commit, first, ends, latest.voters, counts, peer.running)
-    return found, agreed, unapplied
+    return found, agreed, latest, unapplied
 
 
 def _terms(log: ReadTxn, base: LogId) -> tuple[LogId, tuple[LogId, ...]]:
