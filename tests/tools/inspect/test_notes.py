@@ -59,6 +59,19 @@ def test_a_learner_is_told_before_its_commit_is_stored_and_no_longer_once_it_vot
     assert not notes_of(places, False)
 
 
+@pytest.mark.parametrize("change", ["addition", "promotion", "removal"])
+def test_a_change_of_a_learner_that_only_one_log_has_is_undecided(tmp_path: Path, change: str) -> None:
+    added = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
+    after = Membership((*MEMBERS.voters, Member(3, 103))) if change == "promotion" else MEMBERS
+    later = [*added, Entry(LogId(2, 11), EntryKind.MEMBERSHIP, dumps(pack_membership(after)))]
+    ahead, others = (added, LOG) if change == "addition" else (later, added)
+    commit = others[-1].id.index
+    places = write(tmp_path, Made(0, ahead, commit), Made(1, others, commit), Made(2, others, commit))
+    (told,) = (one for one in notes_of(places, False) if "server-1-3" in one.text)
+    assert told.kind == "undecided" and told.text.startswith(f"the {change} of server-1-3 is in the log of server-1-0")
+    assert ("Keep the files" in told.advice) == (change != "addition")
+
+
 @pytest.mark.parametrize("killed_before", [False, True])
 def test_a_peer_that_has_ended_itself_has_not_crashed(tmp_path: Path, killed_before: bool) -> None:
     write(tmp_path, Made(0, LOG, 9, journal=[note(0, "start", 1)]), Made(1, LOG, 9), Made(2, LOG, 9))

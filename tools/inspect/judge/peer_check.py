@@ -239,12 +239,19 @@ def notes(group: Group) -> Iterator[Finding]:
 
 
 def _learners(group: Group) -> Iterator[Finding]:
-    """Those at the end of the newest log: a membership is in force once it is there, and the stored commit index lags."""
+    """Those at the end of the newest log, if that is committed: the stored commit index lags."""
     if (newest := max(group.logs, key=lambda log: log.shape.last, default=None)) is None:
         return
     logs = {log.shape.peer: log for log in group.logs}
-    for peer, _ in newest.facts.learners if newest.facts.last_learners is None else newest.facts.last_learners:
+    last = agreed = dict(newest.facts.learners if newest.facts.last_learners is None else newest.facts.last_learners)
+    if group.commitment.through(newest.shape) < newest.shape.last.index:
+        agreed = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
+    for peer in sorted(last | agreed):
         name, log = peer_name(group.gid, peer), logs.get(peer)
+        if peer not in last or peer not in agreed:
+            change = "addition" if peer in last else "promotion" if peer in dict(newest.shape.voters) else "removal"
+            yield _open_change(group, newest, change, name)
+            continue
         if log is None:
             place, first = group.place, "Start it, unless it runs"
             text = f"{name} is a learner, and does not vote yet: its directory is not at hand"
@@ -260,12 +267,18 @@ def _open_removals(group: Group) -> Iterator[Finding]:
     newest = max(group.logs, key=lambda log: log.shape.last, default=None)
     if newest is not None and group.commitment.through(newest.shape) < newest.shape.last.index:
         for name in (peer_name(group.gid, peer) for peer in sorted(group.voters - group.needed)):
-            text = f"the removal of {name} is in the log of {newest.label}, but it is not known to be committed"
-            advice = (
-                f"Keep the files of {name}: the group may still need it. "
-                f"Start the peers of the group, and run `shardkv peer remove {name} --dir DIR` again."
-            )
-            yield Finding("note", "undecided", group.place, text, advice=advice)
+            yield _open_change(group, newest, "removal", name)
+
+
+def _open_change(group: Group, newest: Log, change: str, name: str) -> Finding:
+    text = f"the {change} of {name} is in the log of {newest.label}, but it is not known to be committed"
+    keep = "" if change == "addition" else f"Keep the files of {name}: the group may still need it. "
+    then = {
+        "addition": "run the same `shardkv peer add` again",
+        "promotion": f"start {name} too",
+        "removal": f"run `shardkv peer remove {name} --dir DIR` again",
+    }[change]
+    return Finding("note", "undecided", group.place, text, advice=f"{keep}Start the peers of the group, and {then}.")
 
 
 def _standing(log: Log, group: Group) -> Iterator[tuple[Kind, str]]:
