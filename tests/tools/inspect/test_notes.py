@@ -72,6 +72,25 @@ def test_a_change_of_a_learner_that_only_one_log_has_is_undecided(tmp_path: Path
     assert ("Keep the files" in told.advice) == (change != "addition")
 
 
+def and_a_write(log: list[Entry]) -> list[Entry]:
+    return [*log, LOG[-1]._replace(id=LogId(2, log[-1].id.index + 1))]
+
+
+@pytest.mark.parametrize("change", ["a learner comes", "a voter goes"])
+def test_an_undecided_write_does_not_make_the_change_before_it_undecided(tmp_path: Path, change: str) -> None:
+    comes = change == "a learner comes"
+    log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)) if comes else Membership(MEMBERS.voters[::2]))
+    places = write(tmp_path, Made(0, and_a_write(log), 9), Made(1, log, 9), Made(2, log, 9))
+    assert [one.kind for one in notes_of(places, False) if "entry 11" not in one.text] == ["learner"] * comes
+
+
+def test_the_answer_of_an_older_peer_does_not_turn_an_addition_into_a_removal(tmp_path: Path) -> None:
+    log = log_with(Membership(MEMBERS.voters, (Member(3, 103),)))
+    disks = survey(write(tmp_path, Made(0, and_a_write(log), 9), Made(1, log, 10), Made(2, log, 10)))
+    disks[0].facts = replace(disks[0].facts, last_learners=None, members_at=None)
+    assert [one.kind for one in notes(Group(1, disks)) if "server-1-3" in one.text] == ["learner"]
+
+
 @pytest.mark.parametrize("killed_before", [False, True])
 def test_a_peer_that_has_ended_itself_has_not_crashed(tmp_path: Path, killed_before: bool) -> None:
     write(tmp_path, Made(0, LOG, 9, journal=[note(0, "start", 1)]), Made(1, LOG, 9), Made(2, LOG, 9))

@@ -239,13 +239,13 @@ def notes(group: Group) -> Iterator[Finding]:
 
 
 def _learners(group: Group) -> Iterator[Finding]:
-    """Those at the end of the newest log, if that is committed: the stored commit index lags."""
+    """Those at the end of the newest log, if its last change of members is committed."""
     if (newest := max(group.logs, key=lambda log: log.shape.last, default=None)) is None:
         return
     logs = {log.shape.peer: log for log in group.logs}
-    last = agreed = dict(newest.facts.learners if newest.facts.last_learners is None else newest.facts.last_learners)
-    if group.commitment.through(newest.shape) < newest.shape.last.index:
-        agreed = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
+    stored = dict(max(group.logs, key=lambda log: log.shape.commit).facts.learners)
+    last = stored if newest.facts.last_learners is None else dict(newest.facts.last_learners)
+    agreed = last if _has_settled_members(group, newest) else stored
     for peer in sorted(last | agreed):
         name, log = peer_name(group.gid, peer), logs.get(peer)
         if peer not in last or peer not in agreed:
@@ -263,11 +263,16 @@ def _learners(group: Group) -> Iterator[Finding]:
 
 
 def _open_removals(group: Group) -> Iterator[Finding]:
-    """The stored commit index lags, so the logs may show that a removal is committed."""
     newest = max(group.logs, key=lambda log: log.shape.last, default=None)
-    if newest is not None and group.commitment.through(newest.shape) < newest.shape.last.index:
+    if newest is not None and not _has_settled_members(group, newest):
         for name in (peer_name(group.gid, peer) for peer in sorted(group.voters - group.needed)):
             yield _open_change(group, newest, "removal", name)
+
+
+def _has_settled_members(group: Group, log: Log) -> bool:
+    """The stored commit index lags, so the logs together may show that the last change of members is committed."""
+    at = log.facts.members_at
+    return group.commitment.through(log.shape) >= (log.shape.last.index if at is None else at)
 
 
 def _open_change(group: Group, newest: Log, change: str, name: str) -> Finding:
