@@ -80,23 +80,24 @@ from concurrent.futures import ThreadPoolExecutor
 import shardkv
 
 async def main():
-    for opening in (shardkv.connect(sys.argv[1], deadline_s=60), shardkv.open(sys.argv[2], deadline_s=60)):
-        async with opening as kv, kv.lock("job", ttl=60), kv.watch("tasks") as watch:
-            await kv.add("tasks")
-            await asyncio.gather(*(kv.add("tasks") for _ in range(99)))
-            print((await anext(watch)).value)
+    opening = getattr(shardkv, sys.argv[1].removesuffix("_sync"))(sys.argv[2], deadline_s=60)
+    async with opening as kv, kv.lock("job", ttl=60), kv.watch("tasks") as watch:
+        await kv.add("tasks")
+        await asyncio.gather(*(kv.add("tasks") for _ in range(99)))
+        print((await anext(watch)).value)
 
 run(main())
-for kv in (shardkv.connect_sync(sys.argv[1], deadline_s=60), shardkv.open_sync(sys.argv[2], deadline_s=60)):
-    with ThreadPoolExecutor(8) as pool:
-        print(sorted(pool.map(kv.add, ["threads"] * 200)) == list(range(1, 201)))
+kv = getattr(shardkv, sys.argv[1])(sys.argv[2], deadline_s=60)
+with ThreadPoolExecutor(8) as pool:
+    print(sorted(pool.map(kv.add, ["threads"] * 200)) == list(range(1, 201)))
 """
-COUNTED = "b'100'\nb'100'\nTrue\nTrue\n"
+COUNTED = "b'100'\nTrue\n"
 
 
 def test_uvloop(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     installed("services", monkeypatch)
-    assert said(f"from uvloop import run{TASKS_AND_THREADS}", cluster.address, tmp_path) == COUNTED
+    for opener, place in (("connect_sync", cluster.address), ("open_sync", tmp_path)):
+        assert said(f"from uvloop import run{TASKS_AND_THREADS}", opener, place) == COUNTED
 
 
 GEVENT = """
@@ -163,19 +164,18 @@ def test_another_python(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     packages = tmp_path / "packages"
     subprocess.run([python, "-m", "pip", "-qq", "install", "--target", packages, "lmdb", "trio", "cbor2"], check=True)
     monkeypatch.setenv("PYTHONPATH", f"{ROOT}:{packages}")
-    if name.endswith("t"):
-        monkeypatch.setenv("PYTHON_GIL", "0")  # whatever an extension asks for
+    monkeypatch.delenv("PYTHON_GIL", raising=False)
     for opener in ("open_sync", "connect_sync"):
         cluster = Cluster()
+        place = tmp_path / "a" if opener == "open_sync" else cluster.address
         try:
             for program, expected in PROGRAMS:
-                found = said(
-                    program, opener, tmp_path / "a" if opener == "open_sync" else cluster.address, python=python
-                )
+                found = said(program, opener, place, python=python)
                 is_refused = name == "python3.12" and program == FIRST_CALL_AT_EXIT and "interpreter shutdown" in found
                 assert found == expected or is_refused
-            if opener == "connect_sync":
-                program = f"from asyncio import run{TASKS_AND_THREADS}"
-                assert said(program, cluster.address, tmp_path / "b", python=python) == COUNTED
+            program = f"from asyncio import run{TASKS_AND_THREADS}"
+            if name.endswith("t"):  # lmdb is not safe without the GIL, and turns it on; a client of a cluster must not
+                program += f"assert sys._is_gil_enabled() == {opener == 'open_sync'}"
+            assert said(program, opener, place, python=python) == COUNTED
         finally:
             cluster.end()
