@@ -1,6 +1,6 @@
 """The names of peers, and the files in a cluster's directory.
 
-    cluster.toml              what the cluster consists of (`shardkv.tools.cluster.settings`)
+    cluster.toml              what the cluster consists of (`shardkv.tools.cluster.files.settings`)
     cluster.secret            the token that the peers prove to each other
     admin.token               the operator's token, or any other token of the cluster
     ca.crt                    with TLS: the authority that has signed the peers' certificates

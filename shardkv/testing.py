@@ -60,12 +60,12 @@ from shardkv.tools.checker.linearizability import HistoryBroken, VersionedModel,
 from shardkv.tools.checker.models import CounterModel, LockModel, QueueModel, RegisterModel, SetModel
 from shardkv.tools.checker.search import Model
 from shardkv.tools.checker.transactions import AppendModel
-from shardkv.tools.cluster.local import ClusterError
+from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.machines.determinism import check_machine
 from shardkv.tools.machines.machine_cluster import ProcessGroup
 from shardkv.tools.machines.simple_machine import SimpleMachine
-from shardkv.tools.process_cluster import ProcessCluster
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.client import GroupClient
 from shardkv.tools.sim.cluster import SimCluster, start_cluster

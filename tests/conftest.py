@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.compiled import libraries
+from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
-from shardkv.tools.cluster.settings import share_token
 from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
 from tests.no_skips import NoSkips

@@ -50,7 +50,7 @@ for line, word in (("log", "prepend"), ("history k", "prepend"), ("votes", "vote
 assert "pause a group" in faults.FAULTS
 
 from shardkv.peer.raft_replica import raft_config
-from shardkv.tools.cluster.settings import read_settings
+from shardkv.tools.cluster.files.settings import read_settings
 assert "lag_s" not in Path("data/server-1-0.toml").read_text()
 done = CliRunner().invoke(cli, "init --out two --ctrl 127.0.0.1:1 --group 127.0.0.1:2 --lag-s 90", catch_exceptions=False)
 assert done.exit_code == 0 and "lag_s = 90" in Path("two/cluster.toml").read_text(), done.output

@@ -18,10 +18,10 @@ import pytest
 from click.testing import CliRunner
 
 import shardkv
-from shardkv.tools import stories
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import need_manifest
+from shardkv.tools.demos import stories
 from tests.reference.pages import api_section
 from tests.test_readme import ROOT, SAVED, Shell, commands
 

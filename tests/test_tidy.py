@@ -166,7 +166,7 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         },
         "tools/simnet/a.py:1:",
     ),
-    (click_is_only_in_the_command_line, {"tools/demo.py": HEAD + "import click\n"}, "tools/demo.py:2:"),
+    (click_is_only_in_the_command_line, {"tools/demos/demo.py": HEAD + "import click\n"}, "tools/demos/demo.py:2:"),
     (levels_are_compared_with_features, {"tools/a.py": HEAD + "new = at.level >= 4\n"}, "tools/a.py:2:"),
     (levels_are_compared_with_features, {"tools/a.py": HEAD + "new = now > FIRST_LEVEL\n"}, "tools/a.py:2:"),
     (there_is_one_import_name, {"tools/a.py": HEAD + "import store\n"}, "tools/a.py:2:"),

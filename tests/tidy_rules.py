@@ -74,7 +74,12 @@ IMPURE_STDLIB = frozenset(
 
 # The simulated network could become a package of its own: it needs Trio, and what Trio itself is made of. It shares two
 # modules with other tools, which obey the same.
-STAND_ALONE = ("shardkv.tools.simnet", "shardkv.tools.cuts", "shardkv.tools.fault_names", "shardkv.tools.powercut.disk")
+STAND_ALONE = (
+    "shardkv.tools.simnet",
+    "shardkv.tools.common.cuts",
+    "shardkv.tools.common.fault_names",
+    "shardkv.tools.powercut.disk",
+)
 STAND_ALONE_NEEDS = frozenset({"trio", "outcome", "sniffio"})
 
 MIGRATION, MIGRATION_COMMAND = "shardkv.tools.migration", "tools/cli/upgrade.py"

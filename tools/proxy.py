@@ -3,7 +3,7 @@
     async with open_proxy(addresses) as proxy:                   # {"server-0-0": "127.0.0.1:20001", ...}
         routes = await proxy.join("server-0-1")                  # where this host connects to from now on
         proxy.set("server-0-1", "server-0-0", CUT)               # one direction
-        proxy.set_all(between(["client"], ["server-0-0"]), CUT)  # both directions; see `shardkv.tools.cuts`
+        proxy.set_all(between(["client"], ["server-0-0"]), CUT)  # both directions; see `shardkv.tools.common.cuts`
         proxy.mend()
 
 A *host* is a name, either of a peer or of a client. A peer has an address, and other hosts can connect to it. For each
@@ -39,7 +39,7 @@ from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES, Answer, Deframer, FrameError, decode_welcome
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cuts import Link
+from shardkv.tools.common.cuts import Link
 from shardkv.tools.legacy.names import with_old_members
 
 __all__ = ["CUT", "PERFECT", "UNRELIABLE", "Conditions", "LinkCount", "Proxy", "open_proxy"]

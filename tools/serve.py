@@ -1,5 +1,5 @@
 """Run one peer in this process: `shardkv serve FILE`, or `python -m shardkv.tools.serve FILE`. Without a
-file, `shardkv serve` takes options and variables (`shardkv.tools.cluster.peer_options`).
+file, `shardkv serve` takes options and variables (`shardkv.tools.cluster.files.peer_options`).
 
 The peer writes its events to standard output, one per line. With `--json` they are objects with the keys `event`,
 `time` (unix ms), `monotonic` (seconds), `name`, and these:
@@ -43,8 +43,8 @@ from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
-from shardkv.tools.cluster.peer_file import read_settings, refuse_other_shards
-from shardkv.tools.cluster.toml_file import SettingsError, exposure
+from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
+from shardkv.tools.cluster.files.toml_file import SettingsError, exposure
 
 if TYPE_CHECKING:
     import trio
@@ -192,7 +192,7 @@ def serve(
 def _read(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
     """The settings, and warnings about them."""
     if not isinstance(file, Path):
-        from shardkv.tools.cluster.peer_options import read_options
+        from shardkv.tools.cluster.files.peer_options import read_options
 
         return read_options(file, os.environ, os.uname().nodename)
     settings = read_settings(file)
@@ -213,7 +213,7 @@ def _serve(
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
-    from shardkv.tools.cluster.peer_directory import as_on_disk, refuse_existing, refuse_foreign
+    from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing, refuse_foreign
     from shardkv.tools.cluster.processes import data_lost_text, has_data
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
@@ -288,13 +288,13 @@ def _create(create: Callable[..., None], settings: PeerSettings) -> None:
 
 
 async def _run_by_itself(run: RunPeer, settings: PeerSettings, *, on_event: EventWriter, stop: trio.Event) -> None:
-    """Run a peer that gets no `--new` and no `peer replace`: see `shardkv.tools.cluster.empty_peer`."""
+    """Run a peer that gets no `--new` and no `peer replace`: see `shardkv.tools.cluster.procedures.empty_peer`."""
     import trio
 
-    from shardkv.tools.cluster.peer_directory import as_on_disk, is_empty
+    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty
 
     if is_empty(settings.directory):
-        from shardkv.tools.cluster.empty_peer import make_disk
+        from shardkv.tools.cluster.procedures.empty_peer import make_disk
 
         if not await make_disk(settings, on_event, stop):
             on_event({"event": "stopped"})
@@ -303,7 +303,7 @@ async def _run_by_itself(run: RunPeer, settings: PeerSettings, *, on_event: Even
         on_event({"event": "trouble", "text": STILL_FOUNDS})
     async with trio.open_nursery() as nursery:
         if settings.gid and settings.found == "cluster":
-            from shardkv.tools.cluster.empty_peer import join_first
+            from shardkv.tools.cluster.procedures.empty_peer import join_first
 
             nursery.start_soon(join_first, settings, on_event)
         await run(as_on_disk(settings), on_event=on_event, stop=stop)
@@ -334,7 +334,7 @@ async def _on_signals(signals: Any, stop: trio.Event, scope: trio.CancelScope) -
 def prepare(arguments: Sequence[str]) -> None:
     """Load what each peer would load for itself (see `shardkv.tools.cluster.fork_server`)."""
     for module in (
-        "shardkv.tools.cluster.peer_directory",
+        "shardkv.tools.cluster.files.peer_directory",
         "shardkv.tools.cluster.processes",
         "tomllib",
         "encodings.idna",

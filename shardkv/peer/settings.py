@@ -1,4 +1,4 @@
-"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.peer_file` reads and writes its file.
+"""Everything that a peer must be told before it starts. `shardkv.tools.cluster.files.peer_file` reads and writes its file.
 
 Every command that finds a cluster imports this module, so it must stay cheap.
 """
@@ -30,7 +30,8 @@ FOUNDS = ("cluster", "group")
 @dataclass(frozen=True, kw_only=True)
 class Tuning:
     """Settings for a whole cluster. `Layout`, `Manifest` and `PeerSettings` inherit them, and each has a row in
-    `shardkv.tools.cluster.setting_table`. Older ones are fields of these classes, because programs give them by position."""
+    `shardkv.tools.cluster.files.setting_table`. Older ones are fields of these classes, because programs give them
+    by position."""
 
     election_timeout_ms: int = ELECTION_MS
     """The shortest election timeout. The longest is twice that."""
@@ -82,7 +83,7 @@ class PeerSettings(Tuning):
     added: bool = False
     """The peer was added to a group that existed. So it does not form one, and the group must agree to its first disk."""
     found: str = ""
-    """One of `FOUNDS` if an empty peer may found its group (`shardkv.tools.cluster.empty_peer`)."""
+    """One of `FOUNDS` if an empty peer may found its group (`shardkv.tools.cluster.procedures.empty_peer`)."""
     heal: bool = False
     """Whether an empty peer may ask its group to replace it."""
 

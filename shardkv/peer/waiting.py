@@ -1,4 +1,4 @@
-"""The ports of a peer that has no disk yet. `shardkv.tools.cluster.empty_peer` decides whether it gets one.
+"""The ports of a peer that has no disk yet. `shardkv.tools.cluster.procedures.empty_peer` decides whether it gets one.
 
 **The rule**: it takes no message of Raft, answers no call with OK, and writes nothing. So to everybody it is a peer that is
 down. Only those who ask about the peer itself get `[REFUSED, why, who it is]`, and can tell the difference.

@@ -82,8 +82,8 @@ from shardkv.tools.checker.history import BadHistory, Op, to_line
 from shardkv.tools.checker.history_file import read_any
 from shardkv.tools.checker.linearizability import VersionedModel
 from shardkv.tools.checker.models import RegisterModel
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
-from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, read_settings, write_manifest
+from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.write import export
 
 ENTRY = Entry(LogId(2, 7), EntryKind.COMMAND, b"data", 1234)

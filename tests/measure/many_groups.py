@@ -24,7 +24,7 @@ from shardkv.ctrler.api import rebuild
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.cluster import survey
+from shardkv.tools.cluster.remote import survey
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers

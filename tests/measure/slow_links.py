@@ -27,11 +27,11 @@ import trio
 import shardkv
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.cluster import members
+from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network
+from shardkv.tools.cluster.procedures import members
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import share_token
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 from shardkv.tools.proxy import PERFECT, Conditions, Proxy, behind_proxy
 
 SLOW = Conditions(bytes_per_s=250_000)

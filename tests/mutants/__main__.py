@@ -12,7 +12,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, put_out, put_table, tell
 from shardkv.tools.cli.main import main
-from shardkv.tools.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import NEGATIVE, fail
 from tests.mutants import table
 
 

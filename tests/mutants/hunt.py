@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from shardkv.tools.workers import end_with
+from shardkv.tools.common.workers import end_with
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import plant
 

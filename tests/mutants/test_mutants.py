@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from shardkv.tools.failure import Failure
+from shardkv.tools.common.failure import Failure
 from tests.mutants import table
 from tests.mutants.__main__ import mutants
 from tests.mutants.catalogue import MUTANTS

@@ -14,7 +14,7 @@ import click
 from shardkv.tools.cli.common import json_option, put_out, tell
 from shardkv.tools.cli.main import main
 from shardkv.tools.cli.powercut import failure_lines, progress
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.tools.powercut.campaign import Report

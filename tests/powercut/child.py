@@ -89,7 +89,7 @@ def checker(target: str, setup: dict[str, Any]) -> Callable[[Path, dict[str, Any
 
 def main(target: str, setup: str) -> None:
     """Until the end of the input."""
-    from shardkv.tools.workers import end_with
+    from shardkv.tools.common.workers import end_with
 
     end_with(os.getppid())
     check = checker(target, json.loads(setup))

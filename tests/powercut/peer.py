@@ -75,8 +75,8 @@ from shardkv.raftlog.storage import read_applied, read_base, read_boot, read_ent
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.replies import OK_FIELDS, decode_reply, reply_array
 from shardkv.store.engine import StoreError
-from shardkv.tools.cluster.peer_calls import network, peer_status, peer_statuses
 from shardkv.tools.cluster.processes import free_ports
+from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_statuses
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import overlaid
 from shardkv.tools.inspect.read.verify import verify_peer

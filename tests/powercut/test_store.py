@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.failure import Failure
+from shardkv.tools.common.failure import Failure
 from shardkv.tools.powercut.campaign import Recoverers, Task, recoverers
 from shardkv.tools.powercut.disk import Contents, Tree
 from tests.powercut.__main__ import powercut as command

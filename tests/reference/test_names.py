@@ -16,8 +16,8 @@ from shardkv.raftlog.net.frames import PROTOCOLS, Answer
 from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
-from shardkv.tools.cluster.setting_table import KEYS, File, variable_name
-from shardkv.tools.cluster.settings import read_manifest, read_settings
+from shardkv.tools.cluster.files.setting_table import KEYS, File, variable_name
+from shardkv.tools.cluster.files.settings import read_manifest, read_settings
 from tests.reference import commands_page
 from tests.reference.pages import PAGES, ROOT, code, rows, section, surface
 from tests.surface.names import commands

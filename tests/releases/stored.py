@@ -13,8 +13,8 @@ from shardkv.machine.shards import State, scope_of
 from shardkv.machine.versioned import decode_row, rows_from
 from shardkv.store.records import prefix_stop
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import need_manifest
 from shardkv.tools.inspect.read.directory import open_peer
 
 HERE = Path(__file__).parent

@@ -22,16 +22,16 @@ from shardkv.raftlog.net.frames import MAGIC, FrameError, decode_welcome
 from shardkv.raftlog.types import LEVEL, Entry, EntryKind, LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools import migration
-from shardkv.tools.cluster.local import ClusterError
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import need_manifest, read_settings
+from shardkv.tools.cluster.files.toml_file import TomlTable
+from shardkv.tools.cluster.procedures.rolling_upgrade import stored_level
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import need_manifest, read_settings
-from shardkv.tools.cluster.toml_file import TomlTable
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.read.directory import structure_findings
 from shardkv.tools.inspect.write.export import restore_peer
 from shardkv.tools.migration import new_peers, old_cluster
 from shardkv.tools.migration.old_rules import OldMachine, old_shard_of
-from shardkv.tools.rolling_upgrade import stored_level
 from shardkv.tools.serve import serve
 from tests.releases.stored import FIRST, HERE, call, expected, on_disk, unpack
 

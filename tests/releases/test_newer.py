@@ -15,9 +15,9 @@ from shardkv.raftlog.storage import LOG_TABLES, state_tables
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, Stamp, raise_stamp
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.settings import read_settings, settings_text, write_manifest
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import serve_command
-from shardkv.tools.cluster.settings import read_settings, settings_text, write_manifest
 from shardkv.tools.inspect.write import export
 
 NEWER = FORMAT_VERSION + 1

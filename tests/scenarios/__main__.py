@@ -11,7 +11,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, put_out, put_table, tell
 from shardkv.tools.cli.main import main
-from shardkv.tools.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import NEGATIVE, fail
 
 if TYPE_CHECKING:
     from tests.scenarios.catalogue import Result
@@ -33,7 +33,7 @@ def scenarios(wanted: str, seed: int, jobs: int | None, only_list: bool, as_json
     --json: a line per scenario: name variant passed seconds rpcs ops cpu_s error official ([seconds, rpcs, ops] or null).
     Exit code 1 if one failed.
     """
-    from shardkv.tools.workers import pool
+    from shardkv.tools.common.workers import pool
     from tests.scenarios.catalogue import entries, play
 
     titles = [entry.title for entry in entries() if wanted in entry.title]

@@ -12,7 +12,7 @@ import re
 import subprocess
 import sys
 
-from shardkv.tools.workers import end_with
+from shardkv.tools.common.workers import end_with
 from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import Edit, Mutant, plant
 

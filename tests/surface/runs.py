@@ -28,9 +28,9 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 import shardkv
 from shardkv.tools.bench import recovery
+from shardkv.tools.cluster.files.settings import read_manifest, read_settings
+from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, toml_text
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import read_manifest, read_settings
-from shardkv.tools.cluster.toml_file import SettingsError, TomlTable, toml_text
 from tests.surface.lines import line_of
 from tests.surface.names import ROOT, commands
 from tests.surface.runner import Process, Runner

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
-from shardkv.tools.cluster.toml_file import TomlTable
+from shardkv.tools.cluster.files.toml_file import TomlTable
 from tests.surface.lines import FILE, broken, parsed, unlisted
 from tests.surface.names import ROOT, command_lines, commands, lines_of
 from tests.surface.runner import key_paths

@@ -14,8 +14,8 @@ import trio
 from shardkv.config import shard_of
 from shardkv.errors import Refused
 from shardkv.testing import ClusterError, ProcessCluster, SimCluster, Simulation, SimWorld, World, start_cluster
-from shardkv.tools.cluster.peer_calls import failpoints, network
-from shardkv.tools.crash_points import points
+from shardkv.tools.cluster.remote.peer_calls import failpoints, network
+from shardkv.tools.harness.crash_points import points
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.points import watching
 from tests.reference import points_page

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from shardkv.testing import Simulation, World
-from shardkv.tools.cuts import (
+from shardkv.tools.common.cuts import (
     CLIENTS,
     CUTS,
     ISOLATE,

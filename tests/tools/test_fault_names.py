@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.tools.chaos.faults import UnknownFault, chosen_faults
-from shardkv.tools.fault_names import SAME, kinds_in
+from shardkv.tools.common.fault_names import SAME, kinds_in
 from shardkv.tools.sim.faults import FAULTS as OF_CLUSTERS
 from shardkv.tools.simnet.faults import FAULTS as OF_WORLDS
 from shardkv.tools.simnet.faults import USUAL

@@ -13,7 +13,21 @@ import pytest
 
 from shardkv.tools.bench.page import page
 from shardkv.tools.bench.report import Report, figure, spread_text
-from shardkv.tools.page import ROWS_MAX, SPANS_MAX, Axis, Bars, Grid, Kind, Lane, Lanes, Lines, Page, Span, roles, svg
+from shardkv.tools.common.page import (
+    ROWS_MAX,
+    SPANS_MAX,
+    Axis,
+    Bars,
+    Grid,
+    Kind,
+    Lane,
+    Lanes,
+    Lines,
+    Page,
+    Span,
+    roles,
+    svg,
+)
 from tests.tools.seen import Drawn, Seen
 
 EVIL = "<script>alert(1)</script>\"'&"

@@ -10,7 +10,7 @@ import trio
 
 from shardkv import Refused, ShardConfig
 from shardkv.testing import ProcessCluster, ProcessGroup
-from shardkv.tools.cluster.local import ClusterError
+from shardkv.tools.cluster.errors import ClusterError
 from tests.tools.machines.test_machine_cluster import Bank
 
 pytestmark = pytest.mark.process

@@ -178,6 +178,6 @@ def test_a_typed_program_can_use_the_client(installed: Install, tmp_path: Path) 
 
 @pytest.mark.slow
 def test_the_wheel_has_the_template_of_the_pages(installed: Install, tmp_path: Path) -> None:
-    code = "from shardkv.tools.page import Page; print(Page('my title', []).html())"
+    code = "from shardkv.tools.common.page import Page; print(Page('my title', []).html())"
     done = installed.run("python", "-c", code, cwd=tmp_path)
     assert done.returncode == 0 and "<h1>my title</h1>" in done.stdout, done.stdout

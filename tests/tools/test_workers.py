@@ -12,7 +12,7 @@ import pytest
 
 PARENT = """
 import os, time
-from shardkv.tools.workers import pool
+from shardkv.tools.common.workers import pool
 
 def here(number):
     time.sleep(0.2)

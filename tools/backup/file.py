@@ -27,7 +27,7 @@ from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, shown
 from shardkv.store.directory import sync_directory
 from shardkv.store.records import u16
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
-from shardkv.tools.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
 
 MAGIC = b"SKVBAK\r\n"
 VERSION = 1

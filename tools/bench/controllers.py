@@ -2,7 +2,8 @@
 
 What a replicated controller costs, and what it gives. Per case a fresh cluster of real processes, and two parts:
 
-* **the scenario 5D** (`shardkv.tools.demo`): 60 puts, 60 gets, the fault, a join, 60 gets, a leave, a query. Its seconds, the
+* **the scenario 5D** (`shardkv.tools.demos.demo`): 60 puts, 60 gets, the fault, a join, 60 gets, a leave, a
+query. Its seconds, the
   requests of all peers and clients, its operations.
 * **steady use**: every peer runs again; one client asks for the configuration again and again, another moves a shard to and
   fro; the fault comes once more. Latencies of both, and for how long no query was answered: the sum of all pauses between
@@ -37,13 +38,14 @@ from shardkv.errors import KvError, leaves
 from shardkv.raftlog.net.base import NetworkError, RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Report, Reporting, Tell, figure, over_rounds, quantile
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.cluster.settings import share_token
-from shardkv.tools.cuts import between
-from shardkv.tools.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread
-from shardkv.tools.page import Bars, Chart, Grid
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.common.cuts import between
+from shardkv.tools.common.page import Bars, Chart, Grid
+from shardkv.tools.demos.demo import DemoFailed, DemoResult, DemoRun, join_and_leave, spread
 from shardkv.tools.proxy import UNRELIABLE, behind_proxy
 
 STORES = (("kvsrv", 1), ("kvraft", 1), ("kvraft", 3), ("kvraft", 5), ("kvraft", 7))

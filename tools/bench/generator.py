@@ -35,9 +35,9 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Histogram
 from shardkv.tools.bench.wire import LoadError, Routes, Times, WireLoad
 from shardkv.tools.bench.workload import Job, Workload, draws, key_of, value_of
-from shardkv.tools.cluster.peer_calls import network, peer_statuses
 from shardkv.tools.cluster.processes import ProcessError, child_environment
-from shardkv.tools.workers import end_with
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.common.workers import end_with
 
 GRACE_S = 60.0
 """How much longer than it should a generator may take, in seconds."""

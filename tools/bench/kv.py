@@ -27,7 +27,7 @@ from shardkv.tools.bench.report import Report, Reporting, Tell, figure, median, 
 from shardkv.tools.bench.system import Sample, System, our_system
 from shardkv.tools.bench.workload import Plan, Point
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.page import Bars, Chart, Grid
+from shardkv.tools.common.page import Bars, Chart, Grid
 
 REPLICAS = 3
 BUSY = 0.85

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shardkv.tools.bench.report import Report
-from shardkv.tools.page import Chart, Grid, Page
+from shardkv.tools.common.page import Chart, Grid, Page
 
 
 def page(report: Report, grids: Sequence[Grid], charts: Sequence[Chart]) -> str:

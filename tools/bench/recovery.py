@@ -55,8 +55,8 @@ from shardkv.tools.bench.report import (
 from shardkv.tools.bench.system import OurSystem, our_system
 from shardkv.tools.bench.workload import KEYS_MAX, Workload, key_of
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.cluster.peer_calls import controller_client, network
-from shardkv.tools.page import Bars, Chart, Grid, Lines
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 
 VALUE_BYTES = 128
 ASK_S = 0.25

@@ -28,7 +28,7 @@ from shardkv.tools.bench.system import BARRIERS, OurSystem, our_system
 from shardkv.tools.bench.workload import BASE, Point, Workload
 from shardkv.tools.bench.workload import Plan as KvPlan
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.page import Bars, Chart, Grid, Lines
+from shardkv.tools.common.page import Bars, Chart, Grid, Lines
 
 PARTS = ("groups", "idle", "growth")
 FIXED_KEYS = 10_000

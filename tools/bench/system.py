@@ -20,9 +20,9 @@ from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.bench.generator import BenchError, Play, play_jobs
 from shardkv.tools.bench.report import Histogram, Usage, cpu_between, usages
 from shardkv.tools.bench.workload import OPERATIONS, Job, Workload
+from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import network, peer_statuses
-from shardkv.tools.cluster.settings import share_token
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
 LOAD = "load"
 """The name of the load generators among the processes of a sample."""

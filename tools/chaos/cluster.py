@@ -20,10 +20,10 @@ from shardkv.raftlog.rollback import FORKED
 from shardkv.tools.chaos.arena import Arena, NotConverged
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
 from shardkv.tools.chaos.system import Member, System
-from shardkv.tools.cluster import peer_calls
+from shardkv.tools.cluster.files.settings import Manifest, share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import child_environment
-from shardkv.tools.cluster.settings import Manifest, share_token
+from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.ask import reader
 from shardkv.tools.inspect.judge import verdict
 from shardkv.tools.inspect.judge.timeline import read_trace

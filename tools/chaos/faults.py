@@ -38,11 +38,11 @@ from shardkv.tools.chaos.clocked_peer import SEEN_S
 from shardkv.tools.chaos.cluster import STORAGE, disarm, is_first, own, set_clock
 from shardkv.tools.chaos.links import lossy_links, narrow_links, silent_links, slow_links
 from shardkv.tools.chaos.places import ForgetfulDisk, Place, SmallDisk
-from shardkv.tools.cluster import peer_calls
-from shardkv.tools.cluster.peer_calls import controller_client
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.cuts import CUTS, Cut, Hosts, Link, between, describe
-from shardkv.tools.fault_names import name_in
+from shardkv.tools.cluster.remote import peer_calls
+from shardkv.tools.cluster.remote.peer_calls import controller_client
+from shardkv.tools.common.cuts import CUTS, Cut, Hosts, Link, between, describe
+from shardkv.tools.common.fault_names import name_in
 from shardkv.tools.inspect.ask import reader
 from shardkv.tools.legacy import names as old_names
 from shardkv.tools.proxy import CUT, PERFECT, Conditions

@@ -30,8 +30,8 @@ from shardkv.tools.chaos.system import System
 from shardkv.tools.checker.history import NOT_TOLD, History, Op, to_line
 from shardkv.tools.checker.linearizability import judge
 from shardkv.tools.checker.search import Model, Verdict
+from shardkv.tools.checker.watchers_and_holders import PREFIX, Holders, RecipeBroken, Watcher, flood, replace_item
 from shardkv.tools.machines.client import CommandClient
-from shardkv.tools.watchers_and_holders import PREFIX, Holders, RecipeBroken, Watcher, flood, replace_item
 
 BLOCKED_S = 0.5
 """An operation that takes longer than this counts as blocked, in seconds."""

@@ -9,7 +9,7 @@ from shardkv.tools.chaos.faults import every_fault
 from shardkv.tools.chaos.load import Second
 from shardkv.tools.chaos.nemesis import Band
 from shardkv.tools.chaos.outcome import PASSED, ChaosOutcome, summary, where_to_look
-from shardkv.tools.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Lines, Page, Span
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Lines, Page, Span
 
 POINTS_MAX = 600
 """The most points of a curve."""

@@ -39,7 +39,7 @@ from shardkv.tools.chaos.places import Place
 from shardkv.tools.chaos.servers import open_servers
 from shardkv.tools.chaos.system import call
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.fault_names import name_in
+from shardkv.tools.common.fault_names import name_in
 from shardkv.user_files import write_private
 
 FIRST_WRITES_S = 1.0

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from shardkv.tools.checker.history import FOREVER, NOT_TOLD, OPS, Op, text_of
 from shardkv.tools.checker.search import KeyVerdict, Verdict, headline, reasons
-from shardkv.tools.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Page, Span
+from shardkv.tools.common.page import BAD, QUIET, Axis, Block, Grid, Kind, Lane, Lanes, Page, Span
 
 AROUND = 60
 """How many operations of a key are drawn, around the failure."""

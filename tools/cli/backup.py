@@ -24,12 +24,12 @@ from shardkv.tools.cli.common import (
 )
 from shardkv.tools.cli.data import has_store
 from shardkv.tools.cluster.fork_server import load_peer_program
-from shardkv.tools.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.backup.file import Progress, Totals
     from shardkv.tools.backup.spool import Spool
-    from shardkv.tools.cluster.settings import Manifest
+    from shardkv.tools.cluster.files.settings import Manifest
 
 SHOW_S = 0.2
 CLOCK_MS = 60_000
@@ -118,7 +118,7 @@ def backup(
               shardkv backup notes.backup --folder notes
     --json: file keys shards bytes.
     """
-    from shardkv.tools.cluster.take_backup import back_up
+    from shardkv.tools.cluster.procedures.take_backup import back_up
     from shardkv.tools.serve import keep_freed_memory
 
     told_to_end()
@@ -265,10 +265,10 @@ def _into_cluster(
     file: Path, folder: Path, above: int, options: dict[str, Any], progress: Progress
 ) -> tuple[Spool, int, list[str]]:
     """Returns the keys, the floor, and the lines about tokens and TLS."""
-    from shardkv.tools.cluster.backups import Restore, restore_served
+    from shardkv.tools.cluster.files.settings import read_manifest
     from shardkv.tools.cluster.local import Layout, LocalCluster
     from shardkv.tools.cluster.old_keys import access_lines
-    from shardkv.tools.cluster.settings import read_manifest
+    from shardkv.tools.cluster.procedures.backups import Restore, restore_served
 
     shape = {name: options[name] for name in SHAPE[:3] if options[name] is not None}
     Layout(**shape)  # wrong numbers are refused before the file is read

@@ -15,11 +15,11 @@ import click
 
 from shardkv.tools.bench import workload
 from shardkv.tools.cli.common import Group, json_option, one_line_errors, put_out, put_table, run, tell, told_to_end
-from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.tools.bench.report import Report
-    from shardkv.tools.page import Chart, Grid
+    from shardkv.tools.common.page import Chart, Grid
 
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -78,7 +78,7 @@ def show(report: Report, output: Output, grids: Sequence[Grid], charts: Sequence
     """The report as JSON, or as tables under a line about the machine and one about its disk; the pictures in their file."""
     if output.picture is not None:
         from shardkv.tools.bench.page import page
-        from shardkv.tools.page import svg
+        from shardkv.tools.common.page import svg
 
         as_page = output.picture.suffix in (".html", ".htm")
         text = page(report, grids, charts) if as_page else svg(charts)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from shardkv.tools.cli.common import json_option, put_out, put_table, run, tell, told_to_end
-from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.common.failure import USAGE, fail
 from shardkv.user_files import open_private, write_private
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import json_option, named_object, put_out
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:

@@ -23,9 +23,9 @@ from shardkv.tools.cli.common import (
     told_to_end,
 )
 from shardkv.tools.cli.serve import checked_addresses, setting_options
+from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name
 from shardkv.tools.cluster.fork_server import load_peer_program
-from shardkv.tools.cluster.setting_table import TUNING, fields_of, option_name
-from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
 
 
 def _cluster(folder: Path) -> Any:
@@ -122,8 +122,8 @@ def up(
 
 async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
     """Its report, and what is unfinished."""
-    from shardkv.tools.cluster.local import ClusterError, TooFewPeers
-    from shardkv.tools.cluster.survey import left_to_do
+    from shardkv.tools.cluster.errors import ClusterError, TooFewPeers
+    from shardkv.tools.cluster.remote.survey import left_to_do
 
     is_new = not (cluster.folder / MANIFEST_FILE).exists()
     try:
@@ -135,8 +135,8 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
 
 def _advise(folder: Path, redis: int, shards: int) -> None:
     """Say what may not be meant, before anything is made."""
-    from shardkv.tools.cluster.claim import other_files, refuse_other_data
-    from shardkv.tools.cluster.settings import read_manifest
+    from shardkv.tools.cluster.files.claim import other_files, refuse_other_data
+    from shardkv.tools.cluster.files.settings import read_manifest
 
     manifest = read_manifest(folder)
     if manifest is None:
@@ -160,8 +160,8 @@ def _keys_in(source: Path | None, folder: Path, shards: int) -> AbstractContextM
         return nullcontext()
     if source.is_file():
         fail(f"--from takes a folder, and {source} is a file: for a backup, use `shardkv restore`", USAGE)
-    from shardkv.tools.cluster.folder_source import open_source
-    from shardkv.tools.cluster.settings import read_manifest
+    from shardkv.tools.cluster.files.settings import read_manifest
+    from shardkv.tools.cluster.procedures.folder_source import open_source
 
     manifest = read_manifest(folder)
     return open_source(source, shards if manifest is None else manifest.shards, folder)
@@ -186,7 +186,7 @@ def _given(option: str) -> bool:
 
 def _fitting_settings(folder: Path) -> dict[str, Any]:
     """The values of the existing cluster for `TUNING`. Refuse an option that does not fit it: `up` does not change it."""
-    from shardkv.tools.cluster.settings import read_manifest
+    from shardkv.tools.cluster.files.settings import read_manifest
 
     manifest = read_manifest(folder)
     if manifest is None:
@@ -236,7 +236,7 @@ def _peer_command(name: str, text: str, example: str) -> None:
     def command(peer_name: str, folder: Path, as_json: bool) -> None:
         async def work(cluster: Any) -> None:
             if name == "stop":
-                from shardkv.tools.cluster.members import stop_warning
+                from shardkv.tools.cluster.procedures.members import stop_warning
 
                 if line := await stop_warning(cluster, peer_name):
                     warn(line)
@@ -276,7 +276,7 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
     """
 
     async def work(cluster: Any) -> Any:
-        from shardkv.tools.cluster.replacement import replace_peer
+        from shardkv.tools.cluster.procedures.replacement import replace_peer
 
         return await replace_peer(cluster, peer_name)
 
@@ -310,7 +310,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
     """
     if address is None:  # as in a cluster of `shardkv up`
         load_peer_program()
-    from shardkv.tools.cluster.members import add_peer
+    from shardkv.tools.cluster.procedures.members import add_peer
 
     given = () if address is None else checked_addresses("--address", address)
     if len(given) > 1:
@@ -338,7 +338,7 @@ def remove_member(peer_name: str, folder: Path, as_json: bool) -> None:
     Example: shardkv peer remove server-0-0
     --json: name, done.
     """
-    from shardkv.tools.cluster.members import remove_peer
+    from shardkv.tools.cluster.procedures.members import remove_peer
 
     _do(folder, lambda cluster: remove_peer(cluster, peer_name))
     put_out({"name": peer_name, "done": "remove"}) if as_json else click.echo(f"{peer_name} is removed")
@@ -372,7 +372,7 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
     """
     if address is None:  # as in a cluster of `shardkv up`
         load_peer_program()
-    from shardkv.tools.cluster.new_files import add_group_elsewhere
+    from shardkv.tools.cluster.procedures.new_files import add_group_elsewhere
 
     given = () if address is None else checked_addresses("--address", address)
 

@@ -27,12 +27,12 @@ from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, 
 from shardkv.places import DEFAULT_FOLDER, TOKEN_FILE, pid_file
 from shardkv.tools.cli.parameters import apply_rules
 from shardkv.tools.cli.streams import OutputLost, rich_console
-from shardkv.tools.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
+from shardkv.tools.common.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
 from shardkv.user_files import BadText
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
-    from shardkv.tools.cluster.settings import Manifest
+    from shardkv.tools.cluster.files.settings import Manifest
 
 INTERRUPTED = 130
 
@@ -80,9 +80,9 @@ def _exit_code(error: BaseException) -> int | None:
     from shardkv.raftlog.codec import CodecError
     from shardkv.raftlog.net.base import NetworkError
     from shardkv.store.engine import StoreError
-    from shardkv.tools.cluster.local import ClusterError, WrongCall
+    from shardkv.tools.cluster.errors import ClusterError, WrongCall
+    from shardkv.tools.cluster.files.toml_file import SettingsError
     from shardkv.tools.cluster.processes import ProcessError
-    from shardkv.tools.cluster.toml_file import SettingsError
 
     match error:
         case CodecError() | SettingsError() | WrongCall():
@@ -255,8 +255,8 @@ def _token(folder: Path | None) -> Token | None:
 
 
 async def _found(manifest: Manifest, token: Token | None) -> tuple[str, ...]:
-    from shardkv.tools.cluster.peer_calls import network
-    from shardkv.tools.cluster.present import find_controllers
+    from shardkv.tools.cluster.remote.peer_calls import network
+    from shardkv.tools.cluster.remote.present import find_controllers
 
     async with network(manifest.cluster, token) as rpc:
         return await find_controllers(rpc, manifest)
@@ -265,8 +265,8 @@ async def _found(manifest: Manifest, token: Token | None) -> tuple[str, ...]:
 async def _why_silent(manifest: Manifest, token: Token | None) -> str:
     """Empty if a peer answers."""
     from shardkv.raftlog.net.base import Denied
-    from shardkv.tools.cluster.peer_calls import network
-    from shardkv.tools.cluster.present import answering
+    from shardkv.tools.cluster.remote.peer_calls import network
+    from shardkv.tools.cluster.remote.present import answering
 
     advice = "none of its peers runs: `shardkv up --detach` starts them"
     try:
@@ -280,8 +280,8 @@ def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | N
     """The cluster's id (b"" if it is not known), the token to use, and the controllers' addresses, as told or as found
     from the cluster's directory. `folder` may be None only with `connect`."""
     from shardkv.raftlog.net.address import address_list
+    from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.cluster.processes import is_locked
-    from shardkv.tools.cluster.settings import need_manifest
 
     if connect is not None:
         try:

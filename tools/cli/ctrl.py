@@ -12,7 +12,7 @@ import click
 
 from shardkv.tools.cli.common import Group, client_options, one_line_errors, put_out, run, seeds_of
 from shardkv.tools.cli.rebuild import rebuild, renew
-from shardkv.tools.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
@@ -32,7 +32,7 @@ def ask_controllers(folder: Path, connect: str | None, work: Callable[[Controlle
     cluster, token, controllers = seeds_of(folder, connect)
 
     async def body() -> T:
-        from shardkv.tools.cluster.peer_calls import controller_client, network
+        from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
         async with network(cluster, token) as rpc:
             return await work(controller_client(rpc, controllers))
@@ -228,7 +228,7 @@ async def _take_in(
     if (await client.query(deadline_s=limit)).num:
         return await client.join({gid: addresses}, deadline_s=limit)
     if folder is not None:
-        from shardkv.tools.cluster.new_files import refuse_if_used
+        from shardkv.tools.cluster.procedures.new_files import refuse_if_used
 
         await refuse_if_used(folder, gid)
     return await client.init({gid: addresses}, deadline_s=limit)
@@ -244,8 +244,8 @@ def _checked(addresses: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
-    from shardkv.tools.cluster.present import present_group
-    from shardkv.tools.cluster.settings import need_manifest
+    from shardkv.tools.cluster.files.settings import need_manifest
+    from shardkv.tools.cluster.remote.present import present_group
 
     with one_line_errors():
         manifest = need_manifest(folder)

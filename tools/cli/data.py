@@ -24,7 +24,7 @@ from shardkv.tools.cli.common import (
     text_fields,
 )
 from shardkv.tools.cli.streams import OutputLost
-from shardkv.tools.failure import MAYBE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import MAYBE, UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
@@ -64,7 +64,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
 
         controllers = known
         if connect is not None:
-            from shardkv.tools.cluster.peer_calls import controllers_at
+            from shardkv.tools.cluster.remote.peer_calls import controllers_at
 
             controllers = await controllers_at(cluster, token, known)
         options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": cluster}

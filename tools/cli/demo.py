@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import json_option, put_out, put_table, run, told_to_end
-from shardkv.tools.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import NEGATIVE, fail
 
 if TYPE_CHECKING:
-    from shardkv.tools.demo import DemoResult
+    from shardkv.tools.demos.demo import DemoResult
 
 PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
 """The seconds and requests that the write-up has published (docs/5d.md), by the number of controllers."""
@@ -69,7 +69,7 @@ def demo(
 def _one(
     peers: int, store: str, down: str, lease_reads: bool, keep: bool, html: Path | None, as_json: bool
 ) -> DemoResult:
-    from shardkv.tools.demo import run_demo, write_page
+    from shardkv.tools.demos.demo import run_demo, write_page
 
     folder = Path(tempfile.mkdtemp(prefix="shardkv-demo-"))
     quiet = as_json or not sys.stdout.isatty()

@@ -28,8 +28,8 @@ def failpoints(peer: str, specs: tuple[str, ...], folder: Path, as_json: bool) -
     --json: one object per place: name what armed reached.
     """
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.peer_calls import failpoints as ask
-    from shardkv.tools.cluster.peer_calls import network
+    from shardkv.tools.cluster.remote.peer_calls import failpoints as ask
+    from shardkv.tools.cluster.remote.peer_calls import network
 
     async def work() -> list[list[Any]]:
         cluster = LocalCluster(folder)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from shardkv.tools.cli.common import Commands
-from shardkv.tools.failure import UNREACHABLE, fail
+from shardkv.tools.common.failure import UNREACHABLE, fail
 
 # --- options ---------------------------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from shardkv.errors import LockLost
 from shardkv.tools.cli.common import json_option, place_options, raw
 from shardkv.tools.cli.data import has_store, with_client
 from shardkv.tools.cluster.processes import open_process
-from shardkv.tools.failure import UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client

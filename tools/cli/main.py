@@ -12,7 +12,7 @@ from shardkv.systems import WrongSystem, need_linux
 from shardkv.tools.cli.common import INTERRUPTED
 from shardkv.tools.cli.legacy import WithOldCommands
 from shardkv.tools.cli.streams import OutputLost, guard_streams
-from shardkv.tools.failure import UNREACHABLE, USAGE, Failure, warn
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, Failure, warn
 
 DEFECT = 70
 """EX_SOFTWARE of sysexits.h."""

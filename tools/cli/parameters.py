@@ -21,7 +21,7 @@ import click
 from click.core import ParameterSource
 
 from shardkv.places import MANIFEST_FILE, TOKEN_FILE
-from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.common.failure import USAGE, fail
 from shardkv.user_files import user_path
 
 SENT_NUMBERS = ("gid", "shard", "num")

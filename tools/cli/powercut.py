@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import json_option, put_out, tell
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from shardkv.tools.cli.common import (
     seeds_of,
     tell,
 )
-from shardkv.tools.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.config import ShardConfig
@@ -66,8 +66,8 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     Example: shardkv ctrl rebuild
     --json: num, shards [gid per shard], lost [gid of each group that waits for `shardkv recover`], note.
     """
-    from shardkv.tools.cluster.peer_calls import controller_client, network
-    from shardkv.tools.cluster.renewal import switch_off
+    from shardkv.tools.cluster.procedures.renewal import switch_off
+    from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
     groups = {} if connect is not None else run(lambda: _prepare(folder))
     cluster, token, controllers = seeds_of(folder, connect)
@@ -99,7 +99,7 @@ async def _prepare(folder: Path) -> Addresses:
     from shardkv.tools.cluster.copies import refuse_copy
     from shardkv.tools.cluster.local import LocalCluster
     from shardkv.tools.cluster.old_keys import refuse_half_restored
-    from shardkv.tools.cluster.renewal import are_lost, renew_controllers, start_controllers
+    from shardkv.tools.cluster.procedures.renewal import are_lost, renew_controllers, start_controllers
 
     cluster = LocalCluster(folder, tell)
     await refuse_copy(cluster)
@@ -158,7 +158,7 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
     """
     from shardkv.tools.cli.serve import checked_addresses
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.renewal import refuse_if_working, renew_controllers
+    from shardkv.tools.cluster.procedures.renewal import refuse_if_working, renew_controllers
 
     new = checked_addresses("--ctrl", ",".join(addresses)) if addresses else ()
     cluster = LocalCluster(folder, tell)

@@ -13,14 +13,14 @@ import click
 from shardkv.config import MAX_GID
 from shardkv.tools.cli.common import client_options, need_original, put_out, run, seeds_of, tell
 from shardkv.tools.cli.rebuild import confirm, yes_option
-from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.common.failure import USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
     from shardkv.config import ShardConfig
     from shardkv.ctrler.api import Addresses, ControllerClient
     from shardkv.raftlog.net.base import RpcClient
-    from shardkv.tools.cluster.settings import Manifest
+    from shardkv.tools.cluster.files.settings import Manifest
     from shardkv.tools.recovery.recovery import Plan
 
 GID = click.IntRange(1, MAX_GID)
@@ -68,8 +68,8 @@ def recover(
               shardkv recover 1 2 --from nightly.backup --to 3
     --json: num, shards [gid per shard], may_be_lost [text].
     """
-    from shardkv.tools.cluster.peer_calls import controller_client, network
-    from shardkv.tools.cluster.renewal import switch_off
+    from shardkv.tools.cluster.procedures.renewal import switch_off
+    from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
     if not paths and not empty:
         fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", USAGE)
@@ -115,7 +115,7 @@ async def _recover(
 ) -> tuple[ShardConfig, list[str]]:
     from shardkv.ctrler import api
     from shardkv.peer.replica import wall_ms
-    from shardkv.tools.cluster.settings import need_manifest
+    from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
     from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
 
@@ -140,7 +140,7 @@ async def _recover(
 async def _require_stopped(rpc: RpcClient, routing: Routing, manifest: Manifest | None, lost: Collection[int]) -> None:
     import trio
 
-    from shardkv.tools.cluster.peer_calls import peer_statuses
+    from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 
     addresses = {at for gid in lost for at in routing.addresses.get(gid, ())}
     addresses |= {at for gid in lost if manifest and gid in manifest.groups for at in manifest.groups[gid].addresses}

@@ -14,7 +14,7 @@ import click
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
 from shardkv.tools.cli.legacy import OPTIONS, RenamedOption
-from shardkv.tools.cluster.setting_table import (
+from shardkv.tools.cluster.files.setting_table import (
     BOOLEAN,
     CLUSTER_WIDE,
     KEYS,
@@ -25,10 +25,10 @@ from shardkv.tools.cluster.setting_table import (
     option_name,
     wrong_option,
 )
-from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.common.failure import USAGE, fail
 
 if TYPE_CHECKING:
-    from shardkv.tools.cluster.settings import Manifest
+    from shardkv.tools.cluster.files.settings import Manifest
 
 
 Command = Callable[..., None]
@@ -101,7 +101,7 @@ def init(
     JSON keys: cluster, files [path].
     """
     from shardkv.raftlog.net.address import is_loopback, parse_address
-    from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id, new_token, operators_token
+    from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, new_token, operators_token
 
     if tls and insecure:
         fail("--tls and --insecure are opposites", USAGE)
@@ -136,9 +136,9 @@ def init(
 
 def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> None:
     """Write all files of a new cluster. It overwrites nothing."""
-    from shardkv.tools.cluster.claim import ignore_in_git, refuse_other_data
-    from shardkv.tools.cluster.settings import write_manifest
-    from shardkv.tools.cluster.toml_file import write_durably
+    from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
+    from shardkv.tools.cluster.files.settings import write_manifest
+    from shardkv.tools.cluster.files.toml_file import write_durably
 
     with one_line_errors():
         if (folder / MANIFEST_FILE).exists():
@@ -158,7 +158,7 @@ def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> No
 
 
 def _certificates(names: list[str]) -> dict[str, str]:
-    from shardkv.tools.cluster.settings import certificate_files
+    from shardkv.tools.cluster.files.settings import certificate_files
 
     try:
         return certificate_files(names)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.tools.cli.common import json_option, named_object, put_out, tell
-from shardkv.tools.failure import fail
+from shardkv.tools.common.failure import fail
 from shardkv.user_files import write_private
 
 if TYPE_CHECKING:

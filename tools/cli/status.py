@@ -17,8 +17,8 @@ from shardkv.tools.cli.common import dir_option, json_option, run, seeds_of, tel
 from shardkv.tools.legacy.names import with_old_keys
 
 if TYPE_CHECKING:
-    from shardkv.tools.cluster.health import GroupHealth, Health
-    from shardkv.tools.cluster.peer_calls import PeerRow
+    from shardkv.tools.cluster.remote.health import GroupHealth, Health
+    from shardkv.tools.cluster.remote.peer_calls import PeerRow
 
 WARN_DAYS = 30
 """So long before a certificate expires, `status` says so."""
@@ -46,7 +46,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     level level_max members followers controllers_unheard_s refusal free_bytes.
     """
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.survey import survey, survey_at
+    from shardkv.tools.cluster.remote.survey import survey, survey_at
 
     if connect is None:
         health = run(lambda: survey(LocalCluster(folder, tell)))
@@ -60,7 +60,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
 
 def _objects(health: Health) -> Iterator[str]:
     """The output for programs. Each peer's object also has what is known of its group."""
-    from shardkv.tools.cluster.peer_calls import with_absent
+    from shardkv.tools.cluster.remote.peer_calls import with_absent
 
     for gid, group in health.groups.items():
         of_group = {
@@ -76,7 +76,7 @@ def _objects(health: Health) -> Iterator[str]:
 
 def _lines(health: Health) -> Iterator[str]:
     """The output for people, 80 columns wide: a line per peer, what is wrong with it below, and a line per group."""
-    from shardkv.tools.cluster.peer_calls import state_word
+    from shardkv.tools.cluster.remote.peer_calls import state_word
 
     yield f"{'peer':<12} {'state':<7} {'role':<9} {'term':>5} {'applied':>10}  {'version':<7}  address"
     for group in health.groups.values():
@@ -156,7 +156,7 @@ def _shard_texts(health: Health) -> Iterator[str]:
 
 def _level_text(rows: list[PeerRow]) -> str:
     """The cluster's level, and whether there is more to do."""
-    from shardkv.tools.cluster.peer_calls import group_levels
+    from shardkv.tools.cluster.remote.peer_calls import group_levels
 
     levels = group_levels(rows)
     if 0 not in levels:

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
-from shardkv.tools.failure import fail
+from shardkv.tools.common.failure import fail
 
 
 @click.command()
@@ -23,7 +23,7 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     Example: shardkv story lost-vote lost-vote && shardkv inspect lost-vote
     --json: name, title, directories [path]; without arguments a line with name and title each.
     """
-    from shardkv.tools.stories import STORIES, make
+    from shardkv.tools.demos.stories import STORIES, make
 
     if name is None:
         for known, accident in STORIES.items():

@@ -11,7 +11,7 @@ import click
 from shardkv.tools.cli.common import Group, client_options, put_out, seeds_of
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
-from shardkv.tools.failure import MAYBE, fail, warn
+from shardkv.tools.common.failure import MAYBE, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient
@@ -48,8 +48,8 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     --json: name, role, token.
     """
     from shardkv.raftlog.net.access import Role
-    from shardkv.tools.cluster.peer_calls import wait_until_known
-    from shardkv.tools.cluster.settings import new_token
+    from shardkv.tools.cluster.files.settings import new_token
+    from shardkv.tools.cluster.remote.peer_calls import wait_until_known
 
     _, own, controllers = seeds_of(folder, connect)
     made = new_token(None if own is None else own.encrypt)

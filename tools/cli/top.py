@@ -21,8 +21,8 @@ from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.common import dir_option, json_option, need_original, one_line_errors, put_out, run
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.peer_calls import PeerRow, controller_client, network, state_word
-from shardkv.tools.failure import warn
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, controller_client, network, state_word
+from shardkv.tools.common.failure import warn
 
 if TYPE_CHECKING:
     from rich.console import Group

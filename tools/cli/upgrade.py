@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run, seeds_of, tell
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, fail
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail
 
 
 @click.command()
@@ -52,8 +52,8 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     """Returns the level, and whether it has risen."""
     from shardkv.raftlog.net.base import was_turned_away
     from shardkv.raftlog.types import LEVEL
-    from shardkv.tools.cluster.settings import need_manifest
-    from shardkv.tools.rolling_upgrade import NotUpgraded, raise_level, stored_level
+    from shardkv.tools.cluster.files.settings import need_manifest
+    from shardkv.tools.cluster.procedures.rolling_upgrade import NotUpgraded, raise_level, stored_level
 
     try:
         cluster, token, seeds = seeds_of(folder, connect)

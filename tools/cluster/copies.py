@@ -11,10 +11,11 @@ from contextlib import suppress
 from shardkv.places import split_name
 from shardkv.raftlog.net.base import Denied
 from shardkv.store.directory import has_owner
-from shardkv.tools.cluster.local import ClusterError, LocalCluster
-from shardkv.tools.cluster.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import read_manifest
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.settings import read_manifest
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
 ANSWER_S = 2.0
 """How long a peer may take to answer."""

@@ -33,22 +33,22 @@ from shardkv.raftlog.net.base import Denied, RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
-from shardkv.tools.cluster.claim import check_found_files, ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.errors import ClusterError, Tell, TooFewPeers, WrongCall
+from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.files.setting_table import TUNING, fields_of, option_name, wrong_option
+from shardkv.tools.cluster.files.settings import (
+    MAX_GROUP_PEERS,
+    GroupSpec,
+    Manifest,
+    need_manifest,
+    new_cluster_id,
+    read_manifest,
+    read_settings,
+    write_manifest,
+)
+from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
 from shardkv.tools.cluster.old_keys import Source, fit_number, imported, raise_floors
-from shardkv.tools.cluster.peer_calls import (
-    POLL_S,
-    PeerRow,
-    controller_client,
-    group_levels,
-    leader_among,
-    network,
-    peer_row,
-    peer_status,
-    peer_statuses,
-    shut_down,
-)
-from shardkv.tools.cluster.present import catch_up, present_peers, refuse_unlisted
 from shardkv.tools.cluster.processes import (
     LockHeld,
     PeerProcess,
@@ -60,20 +60,21 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
-from shardkv.tools.cluster.setting_table import TUNING, fields_of, option_name, wrong_option
-from shardkv.tools.cluster.settings import (
-    MAX_GROUP_PEERS,
-    GroupSpec,
-    Manifest,
-    need_manifest,
-    new_cluster_id,
-    read_manifest,
-    read_settings,
-    write_manifest,
+from shardkv.tools.cluster.remote.peer_calls import (
+    POLL_S,
+    PeerRow,
+    controller_client,
+    group_levels,
+    leader_among,
+    network,
+    peer_row,
+    peer_status,
+    peer_statuses,
+    shut_down,
 )
-from shardkv.tools.cluster.toml_file import SettingsError
-from shardkv.tools.cluster.unfinished import Situation, unfinished
-from shardkv.tools.failure import warn
+from shardkv.tools.cluster.remote.present import catch_up, present_peers, refuse_unlisted
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
+from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_members
 
 # --- what a new cluster consists of ----------------------------------------------------------------------------------
@@ -81,18 +82,6 @@ from shardkv.tools.legacy.names import with_old_members
 
 MAX_GROUPS = 1000
 """The most shard groups that `up` creates at once."""
-
-
-class ClusterError(Exception):
-    """The cluster is not in the state that this command needs. The text is one line for the user."""
-
-
-class TooFewPeers(ClusterError):
-    """No majority of a group runs."""
-
-
-class WrongCall(ClusterError):
-    """The command itself is wrong: for example, there is no such peer."""
 
 
 @with_old_members
@@ -165,8 +154,6 @@ LAST_WORDS_S = 2.0
 """How long a peer that dies of an exception may take to write it down."""
 
 ASK_AGAIN_S = 0.02
-
-Tell = Callable[[str], None]
 
 
 @dataclass
@@ -362,7 +349,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def _first_level(self, manifest: Manifest, gid: int) -> int:
         """The level that a new group begins with. Its peers must agree, and an older program may have made some of them.
         A group that comes later is raised by the controllers when it joins."""
-        from shardkv.tools.cluster.stored_level import stamped_level
+        from shardkv.tools.cluster.files.stored_level import stamped_level
 
         for name in (*manifest.names(gid), *(() if manifest.published else manifest.names(0))):
             if (self.folder / name / _last_made(manifest, name)).exists():

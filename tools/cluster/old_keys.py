@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from shardkv.ctrler.controller import Controller
     from shardkv.peer.tokens import Grant
     from shardkv.raftlog.net.base import RpcClient
-    from shardkv.tools.cluster.settings import Manifest
+    from shardkv.tools.cluster.files.settings import Manifest
 
 RESTORE, IMPORT = "restore:", "import:"
 """How `Manifest.source` begins. That of a folder is only a hash."""

@@ -9,9 +9,10 @@ import trio
 
 from shardkv.errors import Refused
 from shardkv.raftlog.net.base import CallFailed
-from shardkv.tools.cluster.local import END_S, ClusterError, LocalCluster
-from shardkv.tools.cluster.peer_calls import failpoints, network
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.local import END_S, LocalCluster
 from shardkv.tools.cluster.processes import POLL_S, PeerProcess
+from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 
 ANSWER_S = 10.0
 """How long a peer that runs may take to accept a failpoint."""
@@ -27,7 +28,7 @@ class ProcessTrap:
         self._since = process.log_file.stat().st_size if process.log_file.exists() else 0
 
     def has_struck(self) -> bool:
-        """See `shardkv.tools.crash_points.Trap`."""
+        """See `shardkv.tools.harness.crash_points.Trap`."""
         events = self.process.events(self._since)
         return any(event.get("event") == "failpoint" and event.get("point") == self.point for event in events)
 

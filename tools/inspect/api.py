@@ -16,7 +16,7 @@ from typing import Literal
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_config
 from shardkv.raftlog.codec import CodecError
-from shardkv.tools.failure import Failure
+from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from shardkv.store.directory import Mark, has_owner, mark
-from shardkv.tools.failure import UNREACHABLE, Failure
+from shardkv.tools.common.failure import UNREACHABLE, Failure
 
 _watched: list[dict[Path, Mark]] = []
 

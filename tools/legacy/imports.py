@@ -26,7 +26,7 @@ MOVED = {
     "tools.cluster": "tools.cluster.local",
     "tools.layout": "tools.cluster.local",
     "tools.proxy.local": "tools.proxy",
-    "tools.pytest_plugin.processes": "tools.process_cluster",
+    "tools.pytest_plugin.processes": "tools.harness.process_cluster",
     "tools.pytest_plugin.sim": "tools.legacy.sim",
 }
 """Old modules, and where they are in `shardkv` today. All others have the same name there."""

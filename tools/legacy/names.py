@@ -15,7 +15,7 @@ Row = dict[str, Any]
 
 
 def _set_between(proxy: Any, some: Iterable[str], others: Iterable[str], conditions: Any) -> None:
-    from shardkv.tools.cuts import between
+    from shardkv.tools.common.cuts import between
 
     proxy.set_all(sorted(between(some, others)), conditions)
 

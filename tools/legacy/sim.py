@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from shardkv.raftlog.machine import OperationOutcome, plain
-from shardkv.tools.cuts import Cut, between
+from shardkv.tools.common.cuts import Cut, between
 from shardkv.tools.legacy.machine import OLD_SUBMIT, adapted, old_outcome
 from shardkv.tools.sim import checks, client, faults
 from shardkv.tools.sim.cluster import SimCluster, start_cluster

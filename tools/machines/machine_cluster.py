@@ -20,14 +20,15 @@ from shardkv.peer.status import PeerStatus
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import peer_statuses
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id
+from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import ROOT, PeerProcess, free_ports
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, new_cluster_id
+from shardkv.tools.cluster.remote.peer_calls import peer_statuses
+from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.machines.client import CommandClient
 from shardkv.tools.machines.machine_peer import create_machine_peer
-from shardkv.tools.process_cluster import ProcessCluster
 
 GID = 0
 ANSWER_S = 30.0

@@ -33,10 +33,11 @@ from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
 from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
-from shardkv.tools.cluster.local import ClusterError, LocalCluster, Tell
+from shardkv.tools.cluster.errors import ClusterError, Tell
+from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
+from shardkv.tools.cluster.files.toml_file import write_durably
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.processes import is_locked
-from shardkv.tools.cluster.settings import Manifest, write_manifest, write_peer_settings
-from shardkv.tools.cluster.toml_file import write_durably
 from shardkv.tools.inspect.read.directory import structure_findings
 from shardkv.tools.migration.new_peers import verify, write_peers
 from shardkv.tools.migration.old_cluster import read_cluster

@@ -20,8 +20,8 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import EMPTY_SUMMARY, Code, Install
 from shardkv.raftlog import storage
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.local import ClusterError, Tell
-from shardkv.tools.cluster.settings import Manifest
+from shardkv.tools.cluster.errors import ClusterError, Tell
+from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.verify import verify_peer
 from shardkv.tools.migration.old_cluster import OldCluster

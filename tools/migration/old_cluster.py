@@ -23,8 +23,8 @@ from shardkv.raftlog.types import ZERO, EntryKind, LogId, Member, Membership, Mo
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
-from shardkv.tools.cluster.local import ClusterError, Tell
-from shardkv.tools.cluster.settings import Manifest
+from shardkv.tools.cluster.errors import ClusterError, Tell
+from shardkv.tools.cluster.files.settings import Manifest
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.migration.old_rules import DELETED, FROZEN, SERVING, OldMachine, OldShard, Totals, checked_shards
 

@@ -15,8 +15,8 @@ from shardkv.raftlog.codec import CodecError, array, loads, loads_stored
 from shardkv.raftlog.machine import Operation
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.store.records import prefix_stop, u64
-from shardkv.tools.cluster.local import ClusterError
-from shardkv.tools.cluster.settings import (
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import (
     MAX_SHARDS,
 )
 

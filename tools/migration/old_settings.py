@@ -8,8 +8,7 @@ from pathlib import Path
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file, split_name
 from shardkv.raftlog.net.address import Address, address_text, is_loopback, parse_address
-from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import (
+from shardkv.tools.cluster.files.settings import (
     CLUSTER_ID_BYTES,
     FORMAT,
     MAX_EXPORTS,
@@ -22,7 +21,8 @@ from shardkv.tools.cluster.settings import (
     operators_token,
     read_token,
 )
-from shardkv.tools.cluster.toml_file import SettingsError, TomlTable
+from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable
+from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.migration.old_cluster import OldCluster
 from shardkv.tools.migration.old_rules import (
     checked_shards,

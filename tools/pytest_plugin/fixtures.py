@@ -17,7 +17,7 @@ from shardkv.tools.pytest_plugin.options import given, seeds_of
 
 if TYPE_CHECKING:
     from shardkv.raftlog.machine import StateMachine
-    from shardkv.tools.process_cluster import ProcessCluster
+    from shardkv.tools.harness.process_cluster import ProcessCluster
     from shardkv.tools.sim.world import Simulation
     from shardkv.tools.simnet import World
     from shardkv.tools.simnet.faults import Plan
@@ -53,8 +53,8 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
     """Starts clusters of real processes: `async with shardkv_cluster(groups=1) as cluster`, or `with` in a test without
     `async`. All processes end with the test, also if it fails. With `machine=Counter` the peers run your own state machine,
     and the cluster is a `ProcessGroup`."""
+    from shardkv.tools.harness.process_cluster import ProcessCluster
     from shardkv.tools.machines.machine_cluster import ProcessGroup
-    from shardkv.tools.process_cluster import ProcessCluster
 
     made: list[ProcessCluster] = []
 

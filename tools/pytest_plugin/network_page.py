@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from shardkv.tools.page import BAD, Axis, Grid, Kind, Lane, Lanes, Page, Span
+from shardkv.tools.common.page import BAD, Axis, Grid, Kind, Lane, Lanes, Page, Span
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet import Host, World

@@ -26,7 +26,7 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
 from shardkv.tools.backup.spool import Spool
-from shardkv.tools.failure import USAGE, fail
+from shardkv.tools.common.failure import USAGE, fail
 from shardkv.tools.inspect.ask.beside import heading_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.ask.scope import scope_of

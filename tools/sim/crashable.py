@@ -8,8 +8,9 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from shardkv.tools.cluster.local import USABLE_S, ClusterError, WrongCall
-from shardkv.tools.crash_points import KILLED, CrashableCluster, Trap
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.local import USABLE_S
+from shardkv.tools.harness.crash_points import KILLED, CrashableCluster, Trap
 from shardkv.tools.inspect.api import Peer
 from shardkv.tools.sim.directories import Copies
 from shardkv.tools.sim.group import SimGroup

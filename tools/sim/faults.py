@@ -16,8 +16,8 @@ from typing import Any
 import trio
 
 from shardkv.raftlog.types import Mode
-from shardkv.tools.cuts import CUTS, Cut, between, describe
-from shardkv.tools.fault_names import kinds_in
+from shardkv.tools.common.cuts import CUTS, Cut, between, describe
+from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.network import UNRELIABLE

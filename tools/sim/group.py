@@ -43,8 +43,8 @@ from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
 from shardkv.raftlog.types import LEVEL, MAX_VOTERS, InitialState, LogId, Member, Membership
 from shardkv.store.engine import CannotOpen, CorruptRecord, ReadTxn, StoreError
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.cluster.empty_peer import join_first, wait_for_disk
-from shardkv.tools.cuts import Hosts
+from shardkv.tools.cluster.procedures.empty_peer import join_first, wait_for_disk
+from shardkv.tools.common.cuts import Hosts
 from shardkv.tools.sim.client import CommandServer, GroupClient
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.hardware import SimHardware, empty_state

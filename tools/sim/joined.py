@@ -14,7 +14,7 @@ from typing import Literal
 
 from shardkv.places import split_name
 from shardkv.raftlog.net.access import Role
-from shardkv.tools.cuts import between
+from shardkv.tools.common.cuts import between
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.network import RELIABLE
 from shardkv.tools.sim.tcp import TOKENS, Machine, TcpHost, TcpNetwork

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import trio
 
 from shardkv.store.failpoints import OBSERVERS, Failpoint
-from shardkv.tools.crash_points import crashed_at
+from shardkv.tools.harness.crash_points import crashed_at
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.tcp import TcpHost
 from shardkv.tools.sim.world import StartEnded
@@ -59,7 +59,7 @@ def kill(group: SimGroup, peer: int, why: str) -> None:
 
 
 class SimTrap:
-    """See `shardkv.tools.crash_points.Trap`. `seen` is for `watching`."""
+    """See `shardkv.tools.harness.crash_points.Trap`. `seen` is for `watching`."""
 
     def __init__(self, group: SimGroup, peer: int, point: str, occurrence: int) -> None:
         self._group = group

@@ -15,8 +15,8 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.crash_points import down_lines
-from shardkv.tools.cuts import Link
+from shardkv.tools.common.cuts import Link
+from shardkv.tools.harness.crash_points import down_lines
 from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.sim.tcp import TcpNetwork

@@ -22,7 +22,7 @@
     report   what a person needs to understand a failure
 
 It imports Trio, what Trio itself needs, the standard library, and two modules of ours for which the same holds
-(`shardkv.tools.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
+(`shardkv.tools.common.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
 its own.
 """
 

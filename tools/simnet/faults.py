@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
-from shardkv.tools.cuts import CUTS, Cut, Hosts
+from shardkv.tools.common.cuts import CUTS, Cut, Hosts
 from shardkv.tools.simnet.moments import AFTER_A_SEND
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING, Literal
 
-from shardkv.tools.cuts import CutLinks, Link, between, describe, partitioned
+from shardkv.tools.common.cuts import CutLinks, Link, between, describe, partitioned
 from shardkv.tools.simnet.seeds import Trace
 from shardkv.tools.simnet.virtual_time import VirtualClock
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
-from shardkv.tools.fault_names import kinds_in
+from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.simnet import databases, hangs, other_tools, standins, tasks
 from shardkv.tools.simnet import name_calls as name_calls
 from shardkv.tools.simnet import polling as polling

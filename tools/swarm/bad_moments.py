@@ -23,7 +23,8 @@ from shardkv.raftlog.machine import Applied, OperationOutcome, plain
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import Versioned, code_in
-from shardkv.tools.cuts import between
+from shardkv.tools.checker.watchers_and_holders import Watcher, flood, replace_item
+from shardkv.tools.common.cuts import between
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
@@ -42,7 +43,6 @@ from shardkv.tools.swarm.ledger import RIGHT_VALUE, Ledger, WatchedMachine
 from shardkv.tools.swarm.nemesis import Nemesis
 from shardkv.tools.swarm.old_copy import OldCopy
 from shardkv.tools.swarm.shape import Shape, draw
-from shardkv.tools.watchers_and_holders import Watcher, flood, replace_item
 
 GIDS = 71, 72, 73
 """No other group of a world has these numbers, so its `watch` can check these, too."""

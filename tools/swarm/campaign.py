@@ -16,8 +16,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
+from shardkv.tools.common.workers import end_with, pool
 from shardkv.tools.swarm.run import PASSED, Outcome, play
-from shardkv.tools.workers import end_with, pool
 
 COMPARE_EVERY = 25
 """One of so many seeds is played again in a process with another PYTHONHASHSEED. The traces must be equal."""

@@ -25,7 +25,7 @@ from shardkv.raftlog.state import Leader
 from shardkv.raftlog.types import Mode
 from shardkv.store.engine import EngineFenced
 from shardkv.store.memory_engine import MemoryDisk
-from shardkv.tools.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, Link, between
+from shardkv.tools.common.cuts import ISOLATE, MINORITY, ONE_WAY, RING, SPLIT, Link, between
 from shardkv.tools.sim.cluster import SimKvServer
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.tcp import TcpNetwork

@@ -17,7 +17,7 @@ from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
 from shardkv.raftlog.node import Node
 from shardkv.store.engine import StoreError
-from shardkv.tools.cuts import Link
+from shardkv.tools.common.cuts import Link
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld

@@ -14,7 +14,7 @@ from shardkv.raftlog.state import CoreState, Leader
 from shardkv.raftlog.storage import read_hard
 from shardkv.raftlog.types import HardState, LogId, Mode
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.cuts import between
+from shardkv.tools.common.cuts import between
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.swarm.nemesis import Nemesis
 

@@ -14,8 +14,8 @@ from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.client.lock import Lock
 from shardkv.errors import KvError, Maybe
+from shardkv.tools.checker.watchers_and_holders import Holders, Watcher, flood, replace_item, require
 from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.watchers_and_holders import Holders, Watcher, flood, replace_item, require
 
 LOCK_S = (1.0, 3.0)
 """The times of a lock, if its holder does not renew it."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from shardkv.places import peer_name
 from shardkv.tools.checker.picture import OPERATIONS, key_lanes, operation, shortened
-from shardkv.tools.page import BAD, ROLES, Axis, Grid, Kind, Lane, Lanes, Page, Span, group_name, roles
+from shardkv.tools.common.page import BAD, ROLES, Axis, Grid, Kind, Lane, Lanes, Page, Span, group_name, roles
 from shardkv.tools.swarm.run import PASSED, Outcome, Run
 
 KINDS = (

@@ -29,7 +29,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate, TlsStream, encrypted, server_name
-from shardkv.tools.cluster.settings import certificate_files
+from shardkv.tools.cluster.files.settings import certificate_files
 from tests.raftlog.net.worlds import CLUSTER, GID, SECRET, Requests, certificate, certificate_text, signed
 
 PROGRAM = Token(bytes([9]) * 32)

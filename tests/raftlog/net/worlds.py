@@ -26,7 +26,7 @@ from shardkv.raftlog.net.base import EnvelopeSink, Request, RequestSink, RpcClie
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.tools.cluster.settings import certificate_files
+from shardkv.tools.cluster.files.settings import certificate_files
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.simnet.virtual_time import run_virtual
 

@@ -11,7 +11,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.protocol import EMPTY_SUMMARY, DeleteShard, Install, ListShards, Method
 from shardkv.raftlog.codec import dumps
-from shardkv.tools.cluster.peer_calls import with_absent
+from shardkv.tools.cluster.remote.peer_calls import with_absent
 from tests.shardkv.boxes import Box
 
 SOME = pytest.mark.parametrize("had", [(), (0,), (299,), (23, 24, 255, 256), (0, 7, 298, 299)])

@@ -19,7 +19,7 @@ from shardkv.raftlog.integrity import Scrub
 from shardkv.raftlog.storage import LOG_TABLES, carry_clock, read_clock, write_clock
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.cluster.folder_source import open_source
+from shardkv.tools.cluster.procedures.folder_source import open_source
 from shardkv.tools.machines.machine_peer import HostedMachine
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup

@@ -42,7 +42,7 @@ from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TO
 from shardkv.redis.scripts import SCRIPTS
 from shardkv.redis.server import NAME_BYTES
 from shardkv.replies import TxnOutcome
-from shardkv.tools.cluster.settings import new_token
+from shardkv.tools.cluster.files.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
 
 LEADER, OTHER = 0, 1

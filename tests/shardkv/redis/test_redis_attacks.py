@@ -31,7 +31,7 @@ from shardkv.redis.connection import READABLE, Connection, Kept, Unread
 from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader, _typed, encode
 from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _Share
 from shardkv.replies import Row
-from shardkv.tools.cluster.settings import new_token
+from shardkv.tools.cluster.files.settings import new_token
 from tests.shardkv.redis.test_redis import LEADER, OTHER, asked, connected, logged_in, said
 from tests.shardkv.served import LIMIT_S, Cluster
 from tests.tools.cluster.test_sixteen_attacks import wait_for

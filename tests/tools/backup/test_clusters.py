@@ -22,13 +22,14 @@ from shardkv.tools.backup.floor import floor_for, number_for
 from shardkv.tools.backup.restore import announce
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import check_history
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
+from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.old_keys import RESTORE, outside_controller
-from shardkv.tools.cluster.peer_calls import network
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import read_manifest, write_manifest
+from shardkv.tools.cluster.remote.peer_calls import network
+from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.inspect.write.export import export_peer, restore_peer
-from shardkv.tools.process_cluster import ProcessCluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -17,7 +17,7 @@ from shardkv.protocol import first_count
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.unfinished import Situation, unfinished
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 
 
 def do(*words, code=0):

@@ -18,7 +18,7 @@ from shardkv.tools.backup.file import MAGIC, BackupReader, BackupWriter, Checkin
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
 from shardkv.tools.backup.source import checked_rows
 from shardkv.tools.backup.spool import Spool
-from shardkv.tools.failure import Failure
+from shardkv.tools.common.failure import Failure
 
 ROWS = {b"": encode_row(1, b"empty"), **{b"k%d" % n: encode_row(n + 1, b"v%d" % n) for n in range(12)}}
 WALL_MS = 1_800_000_000_000

@@ -22,8 +22,8 @@ from shardkv.tools.bench.system import our_system
 from shardkv.tools.bench.workload import Plan, Point, Workload
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.cluster.peer_calls import network
 from shardkv.tools.cluster.processes import child_environment, is_locked
+from shardkv.tools.cluster.remote.peer_calls import network
 
 
 def tiny(*points: Point) -> Plan:

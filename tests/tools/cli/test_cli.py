@@ -15,9 +15,9 @@ from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.tools.cli.common import one_line_errors, printable, text_fields
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.settings import read_manifest, read_settings, write_manifest
-from shardkv.tools.cluster.toml_file import SettingsError
-from shardkv.tools.failure import Failure
+from shardkv.tools.cluster.files.settings import read_manifest, read_settings, write_manifest
+from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.common.failure import Failure
 
 ROOT = Path(__file__).resolve().parents[3]
 

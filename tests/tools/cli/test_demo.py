@@ -6,14 +6,14 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.tools.cli.main import cli
-from shardkv.tools.demo import DemoResult, note_recovery
+from shardkv.tools.demos.demo import DemoResult, note_recovery
 
 
 def printed(outcome: DemoResult, monkeypatch: pytest.MonkeyPatch, tmp_path) -> str:
     async def run_demo(folder, **how) -> DemoResult:
         return outcome
 
-    monkeypatch.setattr("shardkv.tools.demo.run_demo", run_demo)
+    monkeypatch.setattr("shardkv.tools.demos.demo.run_demo", run_demo)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     done = CliRunner().invoke(cli, ["demo", "--peers", "3"])
     assert done.exit_code == (0 if outcome.passed else 1)

@@ -14,7 +14,7 @@ import shardkv
 from shardkv.client.api import _located
 from shardkv.tools.cli.parameters import PAGE_OPTIONS
 from shardkv.tools.cli.streams import rich_console
-from shardkv.tools.cluster.settings import need_manifest, read_settings
+from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from tests.surface.names import commands
 from tests.tools.cli.test_cli import INIT, ROOT, call, serve
 

@@ -22,9 +22,9 @@ from shardkv.raftlog.net.base import CallFailed, Denied, Untrusted, was_turned_a
 from shardkv.redis.actions import RedisError
 from shardkv.redis.protocol import encode
 from shardkv.tools.cli.top import Sample, frame, picture
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, certificate_files, need_manifest
 from shardkv.tools.cluster.old_keys import access_lines
-from shardkv.tools.cluster.peer_calls import peer_row
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, certificate_files, need_manifest
+from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.write.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
 from tests.tools.cluster.test_init_tls import command, controller

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from shardkv.tools.cluster import local, processes
+from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.settings import need_manifest, write_manifest
 
 TELLING = """
 import atexit, gc, sys
@@ -54,7 +54,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def test_a_get_or_a_put_loads_little_more_than_the_client(folder: Path, words: str, code: int) -> None:
     searches, modules = shardkv(folder, *words.split(), code=code)
     ours = {name for name in modules if name.startswith("shardkv.")}
-    assert not modules & {*OF_A_PEER, "rich", "shardkv.tools.cluster.local", "shardkv.tools.cluster.peer_calls"}
+    assert not modules & {*OF_A_PEER, "rich", "shardkv.tools.cluster.local", "shardkv.tools.cluster.remote.peer_calls"}
     assert not [name for name in ours if name.startswith(("shardkv.machine", "shardkv.ctrler"))]
     assert len(ours) <= 85, sorted(ours)
     assert searches == 0

@@ -20,9 +20,9 @@ from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, Denied
 from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cli import status as command
-from shardkv.tools.cluster import survey
-from shardkv.tools.cluster.members import refuse_if_needed
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
+from shardkv.tools.cluster.procedures.members import refuse_if_needed
+from shardkv.tools.cluster.remote import survey
 
 NEW_KEYS = ("members", "followers", "controllers_unheard_s")
 

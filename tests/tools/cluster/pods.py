@@ -25,8 +25,8 @@ import yaml
 import shardkv
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import Denied
-from shardkv.tools.cluster.peer_calls import network, peer_statuses
-from shardkv.tools.cluster.token_files import new_token
+from shardkv.tools.cluster.files.token_files import new_token
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
 
 NET = "10.99.0"
 LATE_S = 0.7
@@ -36,8 +36,8 @@ HANG_S = 240
 PEER_MODULES = (
     "shardkv.tools.cli.serve",
     "shardkv.tools.serve",
-    "shardkv.tools.cluster.peer_options",
-    "shardkv.tools.cluster.empty_peer",
+    "shardkv.tools.cluster.files.peer_options",
+    "shardkv.tools.cluster.procedures.empty_peer",
     "shardkv.ctrler.service",
 )
 """The pods' user cannot keep compiled modules. Unless these were imported before, each start would compile them."""

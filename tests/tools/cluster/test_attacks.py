@@ -15,9 +15,9 @@ from shardkv.protocol import Code, Freeze, Method, Put, encode_command
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.frames import Deframer, Hello, Kind, decode_welcome
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.settings import new_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network, peer_status
-from shardkv.tools.cluster.settings import new_token
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from tests.tools.cluster.test_crash import running
 
 pytestmark = pytest.mark.process

@@ -14,9 +14,8 @@ import shardkv.peer.raft_replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.store.engine import StoreError
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, UpReport, WrongCall
-from shardkv.tools.cluster.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
-from shardkv.tools.cluster.settings import (
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.settings import (
     GroupSpec,
     Manifest,
     need_manifest,
@@ -25,7 +24,9 @@ from shardkv.tools.cluster.settings import (
     read_settings,
     write_manifest,
 )
-from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.processes import PORTS, LockHeld, PeerProcess, free_ports, is_locked, take_lock, write_pid
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)
 

@@ -22,7 +22,7 @@ from shardkv.raftlog.storage import LOG_TABLES, read_entries
 from shardkv.raftlog.types import EntryKind
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
 pytestmark = pytest.mark.process
 

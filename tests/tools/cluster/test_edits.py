@@ -6,9 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
-from shardkv.tools.cluster.members import add_peer
-from shardkv.tools.cluster.settings import (
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import (
     FOLLOWS,
     GroupSpec,
     need_manifest,
@@ -17,7 +16,9 @@ from shardkv.tools.cluster.settings import (
     write_manifest,
     write_peer_settings,
 )
-from shardkv.tools.cluster.toml_file import SettingsError, write_durably
+from shardkv.tools.cluster.files.toml_file import SettingsError, write_durably
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.procedures.members import add_peer
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)
 

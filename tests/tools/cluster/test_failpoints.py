@@ -20,7 +20,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.failpoints import EXIT_CODE, FAILPOINTS
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import failpoints, group_levels, peer_statuses
+from shardkv.tools.cluster.remote.peer_calls import failpoints, group_levels, peer_statuses
 from shardkv.tools.inspect.ask.reader import peer_info
 from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.serve import main as serve

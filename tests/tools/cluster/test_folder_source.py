@@ -22,8 +22,9 @@ from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
 from shardkv.tools.backup.source import ShardSource, checked_rows
 from shardkv.tools.cli.lock import GRACE
-from shardkv.tools.cluster.folder_source import open_source
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.procedures.folder_source import open_source
 from tests.shardkv.boxes import Box
 
 pytestmark = pytest.mark.process

@@ -8,8 +8,9 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
 pytestmark = pytest.mark.process
 

@@ -13,9 +13,10 @@ import shardkv
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.storage import HARD_COPY, LOG_TABLES
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, WrongCall
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.cluster.processes import ProcessError
-from shardkv.tools.cluster.replacement import replace_peer
 from shardkv.tools.inspect.judge.verdict import findings
 from tests.tools.inspect.small_peer import damage_record
 

@@ -14,8 +14,8 @@ import trio
 
 import shardkv
 from shardkv.places import read_contact
+from shardkv.tools.cluster.files.settings import read_settings
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.settings import read_settings
 from tests.tools.cli.test_cli import call
 from tests.tools.cluster.test_disasters import Load, last_puts
 from tests.tools.cluster.test_members import LIMIT_S, until

@@ -22,8 +22,8 @@ from shardkv.client.api import _located, find_token
 from shardkv.raftlog.net.access import Token
 from shardkv.tools.cli.common import seeds_of
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.settings import certificate_files, need_manifest
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.settings import certificate_files, need_manifest
 from tests.raftlog.net.worlds import signed
 
 pytestmark = pytest.mark.process

@@ -21,12 +21,13 @@ from shardkv.errors import Refused
 from shardkv.peer.members import find_members
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import judge as judge_history
-from shardkv.tools.cluster.health import judge_group
-from shardkv.tools.cluster.local import ClusterError, Layout, LocalCluster, UpReport
-from shardkv.tools.cluster.members import _warning_without, add_peer, remove_peer
-from shardkv.tools.cluster.peer_calls import controller_client, network, peer_row
-from shardkv.tools.cluster.renewal import renew_controllers
-from shardkv.tools.cluster.settings import share_token
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.members import _warning_without, add_peer, remove_peer
+from shardkv.tools.cluster.procedures.renewal import renew_controllers
+from shardkv.tools.cluster.remote.health import judge_group
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
 from shardkv.tools.inspect.judge.verdict import judge
 from tests.test_readme import Shell
 

@@ -16,13 +16,13 @@ import trio
 from shardkv.peer.raft_replica import create_peer
 from shardkv.raftlog.types import LEVEL, NEAR
 from shardkv.store.engine import CannotOpen
-from shardkv.tools.cluster import present
+from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing
+from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import controller_client, network, peer_status
-from shardkv.tools.cluster.peer_directory import as_on_disk, refuse_existing
+from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.renewal import renew_controllers
-from shardkv.tools.cluster.settings import need_manifest, read_settings
+from shardkv.tools.cluster.remote import present
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from tests.tools.cli.test_cli import call
 from tests.tools.cluster.test_members import LIMIT_S, until
 

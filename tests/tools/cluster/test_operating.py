@@ -16,8 +16,8 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import shardkv
+from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.settings import need_manifest
 from tests.reference.pages import section
 from tests.test_readme import Shell, blocks, typed
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from shardkv.places import read_contact
-from shardkv.tools.cluster.peer_file import read_settings, refuse_other_shards
-from shardkv.tools.cluster.setting_table import KEYS, File
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, read_manifest, write_manifest
-from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
+from shardkv.tools.cluster.files.setting_table import KEYS, File
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, read_manifest, write_manifest
+from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.inspect.ask.scope import _folder
 
 DIGITS = sha256(b"pasted").hexdigest()

@@ -9,7 +9,7 @@ from shardkv.peer.members import GroupMembers
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import Member, Membership
-from shardkv.tools.cluster import peer_calls
+from shardkv.tools.cluster.remote import peer_calls
 from tests.tools.cli.test_status import THREE, Peers, address, virtually
 
 GROUP = [address(1, peer) for peer in range(3)]

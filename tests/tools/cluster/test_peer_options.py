@@ -24,14 +24,14 @@ from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.engine import StoreError
 from shardkv.tools import serve
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster import empty_peer
-from shardkv.tools.cluster.peer_calls import peer_statuses
-from shardkv.tools.cluster.peer_directory import as_on_disk, is_empty
-from shardkv.tools.cluster.peer_options import read_options
+from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty
+from shardkv.tools.cluster.files.peer_options import read_options
+from shardkv.tools.cluster.files.setting_table import KEYS, File, variable_name
+from shardkv.tools.cluster.files.token_files import read_token
+from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.cluster.procedures import empty_peer
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.cluster.setting_table import KEYS, File, variable_name
-from shardkv.tools.cluster.token_files import read_token
-from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.inspect.ask import remote
 
 OLD, NEW, ADMIN = (Token(bytes([byte]) * 32) for byte in (1, 2, 3))

@@ -30,9 +30,9 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import KEY
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.peer_calls import failpoints, network
-from shardkv.tools.demo import DemoRun, run_demo, write_page
-from shardkv.tools.demo import spread as demo_spread
+from shardkv.tools.cluster.remote.peer_calls import failpoints, network
+from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
+from shardkv.tools.demos.demo import spread as demo_spread
 from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.inspect.words import clock
 from tests.tools.cluster.test_crash import check, clients, controllers, running, spread
@@ -84,7 +84,7 @@ async def test_a_peer_that_dies_of_itself_fails_the_demo(tmp_path: Path, monkeyp
         await failpoints(at.rpc, at.cluster.address(follower), ["save.commit=error"])
 
     monkeypatch.setenv("SHARDKV_FAILPOINTS", "")
-    monkeypatch.setattr("shardkv.tools.demo.spread", spread_and_break)
+    monkeypatch.setattr("shardkv.tools.demos.demo.spread", spread_and_break)
     outcome = await run_demo(tmp_path / "c", peers=3, store="kvraft", down="follower", tell=lambda line: None)
     assert outcome.recovered and not outcome.passed
     assert len(outcome.findings) == 1 and "died of its own error: fatal: " in outcome.findings[0]

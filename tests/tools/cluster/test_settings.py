@@ -11,9 +11,9 @@ from shardkv.config import MAX_SERVERS, MAX_SHARDS
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import address_text, parse_address
-from shardkv.tools.cluster import settings as module
-from shardkv.tools.cluster.settings import read_settings, settings_text, write_peer_settings
-from shardkv.tools.cluster.toml_file import SettingsError, toml_text
+from shardkv.tools.cluster.files import settings as module
+from shardkv.tools.cluster.files.settings import read_settings, settings_text, write_peer_settings
+from shardkv.tools.cluster.files.toml_file import SettingsError, toml_text
 
 PEERS = {0: ("127.0.0.1", 20101), 1: ("127.0.0.1", 20102)}
 

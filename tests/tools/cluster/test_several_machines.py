@@ -25,11 +25,7 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.upgrade import raise_group
 from shardkv.protocol import Code, Method
 from shardkv.raftlog.net.base import WrongServer
-from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.peer_calls import admit_replacement, network, peer_status
-from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.replacement import replace_peer
-from shardkv.tools.cluster.settings import (
+from shardkv.tools.cluster.files.settings import (
     GroupSpec,
     Manifest,
     certificate_files,
@@ -38,6 +34,10 @@ from shardkv.tools.cluster.settings import (
     operators_token,
     write_manifest,
 )
+from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.procedures.replacement import replace_peer
+from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
+from shardkv.tools.cluster.remote.peer_calls import admit_replacement, network, peer_status
 
 pytestmark = pytest.mark.process
 

@@ -38,7 +38,7 @@ from shardkv.raftlog.net.frames import (
 )
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import NO_TOKEN
-from shardkv.tools.process_cluster import ProcessCluster
+from shardkv.tools.harness.process_cluster import ProcessCluster
 from tests.tools.cluster.test_attacks import first, granted, until
 
 pytestmark = pytest.mark.process

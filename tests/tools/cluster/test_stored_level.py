@@ -13,10 +13,10 @@ from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError
 from shardkv.tools.cli.main import cli
+from shardkv.tools.cluster.files.settings import need_manifest, settings_text, write_manifest
+from shardkv.tools.cluster.files.stored_level import committed_level, stamped_level
 from shardkv.tools.cluster.local import Layout
-from shardkv.tools.cluster.settings import need_manifest, settings_text, write_manifest
-from shardkv.tools.cluster.stored_level import committed_level, stamped_level
-from shardkv.tools.rolling_upgrade import stored_level
+from shardkv.tools.cluster.procedures.rolling_upgrade import stored_level
 
 
 def make(folder, level=LEVEL, store="kvraft"):

@@ -11,13 +11,14 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.raft_replica import health, raft_config
 from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport, WrongCall
-from shardkv.tools.cluster.members import add_peer
-from shardkv.tools.cluster.new_files import _write_group
-from shardkv.tools.cluster.renewal import renew_controllers
-from shardkv.tools.cluster.replacement import replace_peer
-from shardkv.tools.cluster.settings import need_manifest, read_settings
-from shardkv.tools.cluster.toml_file import SettingsError
+from shardkv.tools.cluster.errors import WrongCall
+from shardkv.tools.cluster.files.settings import need_manifest, read_settings
+from shardkv.tools.cluster.files.toml_file import SettingsError
+from shardkv.tools.cluster.local import Layout, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.members import add_peer
+from shardkv.tools.cluster.procedures.new_files import _write_group
+from shardkv.tools.cluster.procedures.renewal import renew_controllers
+from shardkv.tools.cluster.procedures.replacement import replace_peer
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import InvariantBroken, Watch
 from shardkv.tools.sim.world import SimWorld, simulate

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from tests.tools.inspect.played_cluster import GROUPS, Moment, Play, Stored
 
 KINDS = ("log", "state")

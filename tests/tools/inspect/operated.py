@@ -31,8 +31,8 @@ from shardkv.tools.backup.restore import Installer, announce, first_config, publ
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.cluster.renewal import MARGIN
-from shardkv.tools.cluster.settings import GroupSpec, Manifest, write_manifest
+from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
+from shardkv.tools.cluster.procedures.renewal import MARGIN
 from shardkv.tools.recovery.copies import Cluster, Source, open_sources
 from shardkv.tools.recovery.recovery import Recovery
 from shardkv.tools.sim.cluster import SimCluster

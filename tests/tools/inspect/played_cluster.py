@@ -18,10 +18,10 @@ from shardkv.raftlog.codec import loads
 from shardkv.raftlog.storage import read_applied, read_base, read_entries, read_hard
 from shardkv.raftlog.types import EntryKind, Mode
 from shardkv.store.memory_engine import MemoryEngine
+from shardkv.tools.demos.stories import LIMITS, cut, puts
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import SimWorld, simulate
-from shardkv.tools.stories import LIMITS, cut, puts
 
 GROUPS = (0, 1, 2)
 

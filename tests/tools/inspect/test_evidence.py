@@ -19,12 +19,12 @@ from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_entries
 from shardkv.store import directory as files
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
-from shardkv.tools.cluster.replacement import replace_peer
+from shardkv.tools.cluster.procedures.replacement import replace_peer
+from shardkv.tools.harness.process_cluster import ProcessCluster
 from shardkv.tools.inspect import verbs
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.stopped import Started
-from shardkv.tools.process_cluster import ProcessCluster
 from tests.measure.long_log import make_long_log
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.small_peer import LAST, entry, make_peer

@@ -17,10 +17,10 @@ from click.testing import CliRunner
 from shardkv import disks, txn
 from shardkv.config import shard_of
 from shardkv.errors import NoKey, VersionMismatch
-from shardkv.tools import stories
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.inspect.commands import inspect
+from shardkv.tools.demos import stories
 from shardkv.tools.inspect.ask.beside import heading_of
 from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
 from shardkv.tools.sim.cluster import SimCluster

@@ -14,7 +14,7 @@ import pytest
 
 from shardkv.protocol import Freeze
 from shardkv.raftlog.types import LogId
-from shardkv.tools.failure import Failure
+from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.judge.timeline import Configuration, PeerTrace, events
 from shardkv.tools.inspect.show.shiviz import HostEvent, ordered
 from shardkv.tools.inspect.show.timeline_page import page

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.store.engine import WriteTxn
 from shardkv.testing import ProcessGroup, SimpleMachine
-from shardkv.tools.cluster.local import ClusterError
+from shardkv.tools.cluster.errors import ClusterError
 
 
 class Bank(SimpleMachine):

@@ -7,7 +7,7 @@ import trio
 
 import shardkv
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cuts import between
+from shardkv.tools.common.cuts import between
 from shardkv.tools.proxy import CUT, behind_proxy
 
 LAYOUT = Layout(ctrl_peers=1, groups=1, replicas=3, shards=2)

@@ -13,7 +13,7 @@ from shardkv.raftlog.messages import Envelope, TransferNow
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.cuts import between
+from shardkv.tools.common.cuts import between
 from shardkv.tools.proxy import CUT, PERFECT, Conditions, Proxy, open_proxy
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests, TcpWorld, play_tcp
 

@@ -14,8 +14,9 @@ import trio
 from shardkv.errors import KvError, NoKey
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LogId, Mode
-from shardkv.tools.cluster import empty_peer, survey
-from shardkv.tools.cluster.health import Health
+from shardkv.tools.cluster.procedures import empty_peer
+from shardkv.tools.cluster.remote import survey
+from shardkv.tools.cluster.remote.health import Health
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup

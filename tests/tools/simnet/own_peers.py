@@ -20,7 +20,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
-from shardkv.tools.cluster.settings import operators_token
+from shardkv.tools.cluster.files.settings import operators_token
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.hardware import empty_state
 from shardkv.tools.simnet import Host, World

@@ -9,7 +9,7 @@ import pytest
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.cluster.settings import operators_token
+from shardkv.tools.cluster.files.settings import operators_token
 from shardkv.tools.simnet import Host, LinkConditions, World
 from tests.tools.simnet.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers
 

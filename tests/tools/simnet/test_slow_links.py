@@ -24,7 +24,7 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.snapshot import SnapshotSender
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
-from shardkv.tools.cluster.settings import operators_token
+from shardkv.tools.cluster.files.settings import operators_token
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.simnet import LinkConditions, World
 from tests.tools.simnet.own_peers import CLUSTER, CONTROLLERS, PORT, OwnPeers

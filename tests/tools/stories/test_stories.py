@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.tools.cli.main import cli
+from shardkv.tools.demos.stories import STORIES, flip_bit, make
 from shardkv.tools.inspect.ask.reader import log_lines, peer_info
 from shardkv.tools.inspect.judge.verdict import findings
-from shardkv.tools.stories import STORIES, flip_bit, make
 
 
 @pytest.fixture(scope="session")

@@ -20,7 +20,7 @@ import click
 
 from shardkv.tools.cli.common import Commands, put_out
 from shardkv.tools.cli.streams import rich_console
-from shardkv.tools.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import USAGE, fail, warn
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.words import Row
 from shardkv.user_files import write_private
@@ -202,7 +202,7 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
 def _running_peers(connect: str) -> list[Path]:
     """The addresses of all peers of the cluster, by group. Ends the program if no controller answers."""
     from shardkv.tools.cli.common import run, seeds_of
-    from shardkv.tools.cluster.peer_calls import controller_client, network
+    from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
     cluster, token, controllers = seeds_of(None, connect)
 

@@ -9,7 +9,7 @@ import click
 from shardkv.peer.first_format import is_old_peer, way_on
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, show
-from shardkv.tools.failure import warn
+from shardkv.tools.common.failure import warn
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.words import Row
 

@@ -13,7 +13,7 @@ import click
 from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import paths, peer_places, places, progress_bar, show, write_page
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.reader import ask, read_each
 from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
 from shardkv.tools.inspect.judge.timeline import (

@@ -22,7 +22,7 @@ from shardkv.tools.cli.common import json_option, put_out, put_table
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, peer_places, places, progress_bar
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.legacy import FIRST, log_options
-from shardkv.tools.failure import NEGATIVE, warn
+from shardkv.tools.common.failure import NEGATIVE, warn
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of

@@ -15,7 +15,7 @@ from shardkv.config import MAX_SHARDS
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.failure import NEGATIVE, warn
+from shardkv.tools.common.failure import NEGATIVE, warn
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.judge.key_history import KeyHistory, Question, key_history

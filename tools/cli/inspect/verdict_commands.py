@@ -12,7 +12,7 @@ import click
 
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import paths, progress_bar, write_page
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.judge.findings import Verdict
 from shardkv.tools.inspect.judge.verdict import judge, verify_places

@@ -8,8 +8,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from shardkv.tools.common.page import ENTRIES_BLOCK, packed
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
-from shardkv.tools.page import ENTRIES_BLOCK, packed
 
 ENTRIES_MAX = 200_000
 """A page has the last so many entries of a log ..."""

@@ -9,7 +9,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import IO
 
-from shardkv.tools.failure import UNREACHABLE
+from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from shardkv.tools.inspect.commitment import Commitment, LogShape
 from shardkv.tools.inspect.facts import DIGEST_BYTES, Digests, Disk, Facts, Owner, Problem

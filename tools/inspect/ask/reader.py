@@ -25,7 +25,7 @@ from typing import Any, TextIO, TypeVar
 from shardkv.store.directory import owner_mark
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
-from shardkv.tools.failure import NEGATIVE, UNREACHABLE, Failure, warn
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.ask import old_peers
 from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.words import Row

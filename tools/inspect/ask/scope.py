@@ -13,7 +13,7 @@ from pathlib import Path
 from shlex import join, quote
 
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
-from shardkv.tools.cluster.claim import INSIDE, REMOVED, REPLACED
+from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.user_files import read_toml, without_secrets
 
 DEPTH = 2
@@ -38,7 +38,7 @@ class ClusterFolder:
     source: str = ""
     highest: int = 0
     controllers: Mapping[str, str] = field(default_factory=dict)
-    """See `shardkv.tools.cluster.unfinished.Situation`."""
+    """See `shardkv.tools.cluster.remote.unfinished.Situation`."""
 
     @property
     def local(self) -> bool:

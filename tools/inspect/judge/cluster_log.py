@@ -15,7 +15,7 @@ from operator import attrgetter, itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from shardkv.tools.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
 from shardkv.tools.inspect.ask.forks import Parting, Run, compared, renewals_after
 from shardkv.tools.inspect.ask.gather import commitment_of, labels_of

@@ -15,7 +15,7 @@ from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
 
-from shardkv.tools.failure import UNREACHABLE
+from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.gather import labels_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask

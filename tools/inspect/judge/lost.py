@@ -22,9 +22,9 @@ from pathlib import Path
 from shardkv.places import peer_name
 from shardkv.protocol import continues, first_count
 from shardkv.raftlog.types import LogId
-from shardkv.tools.cluster.claim import REMOVED, REPLACED
-from shardkv.tools.cluster.unfinished import gid_in
-from shardkv.tools.failure import UNREACHABLE, fail
+from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
+from shardkv.tools.cluster.remote.unfinished import gid_in
+from shardkv.tools.common.failure import UNREACHABLE, fail
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
 from shardkv.tools.inspect.ask.last_words import last_words, of_these_disks

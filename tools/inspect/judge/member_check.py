@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog.types import NEAR
-from shardkv.tools.cluster.unfinished import gid_in
+from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.inspect.ask.scope import ClusterFolder, Scope, replace_command
 from shardkv.tools.inspect.facts import Disk, Owner
 from shardkv.tools.inspect.judge.cross_check import Group, fork_between, replacing

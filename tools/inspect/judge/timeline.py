@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.places import peer_name
-from shardkv.tools.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
 from shardkv.tools.inspect.answers import (
     ConfigRecord,
     Elected,

@@ -1,4 +1,5 @@
-"""Which shards cannot be served, and what is unfinished. `shardkv.tools.cluster.unfinished` says that, as for `status`."""
+"""Which shards cannot be served, and what is unfinished. `shardkv.tools.cluster.remote.unfinished` says that,
+as for `status`."""
 
 from __future__ import annotations
 
@@ -8,8 +9,8 @@ from pathlib import Path
 
 from shardkv.places import split_name
 from shardkv.raftlog.types import LEVEL
-from shardkv.tools.cluster.claim import INSIDE, REMOVED
-from shardkv.tools.cluster.unfinished import Situation, gid_in, unfinished
+from shardkv.tools.cluster.files.claim import INSIDE, REMOVED
+from shardkv.tools.cluster.remote.unfinished import Situation, gid_in, unfinished
 from shardkv.tools.inspect.ask.scope import Scope, move_first
 from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge.findings import TOGETHER, Finding

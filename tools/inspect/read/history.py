@@ -72,8 +72,8 @@ def token_names(directory: Path) -> Row:
 def access(directory: Path, same_cluster: bool) -> Row:
     """Of a peer that was just imported: {lines}, which say who may use its cluster. There are none unless it is a controller.
     All its log counts: a leader commits all that it has."""
+    from shardkv.tools.cluster.files.settings import need_manifest
     from shardkv.tools.cluster.old_keys import access_lines, revived_text
-    from shardkv.tools.cluster.settings import need_manifest
 
     with open_peer(directory) as peer:
         if not peer.is_controller or not peer.stamp.incarnation:  # a folder has no tokens

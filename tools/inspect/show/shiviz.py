@@ -19,7 +19,7 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
 from shardkv.places import peer_name
-from shardkv.tools.failure import NEGATIVE, fail
+from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.answers import ConfigRecord, Members, Move
 from shardkv.tools.inspect.judge.timeline import PeerTrace, entries_told, groups_of, journal_events, leaders_of
 from shardkv.tools.inspect.words import clock

@@ -7,14 +7,8 @@ from dataclasses import replace
 from itertools import groupby
 
 from shardkv.places import peer_name
-from shardkv.tools.cluster.claim import REMOVED
-from shardkv.tools.inspect.answers import Members
-from shardkv.tools.inspect.ask.entry_texts import Texts
-from shardkv.tools.inspect.ask.forks import Fork
-from shardkv.tools.inspect.commitment import Commitment, LogShape
-from shardkv.tools.inspect.judge.timeline import Configuration, Event, PeerTrace, commitment, groups_of, journal_events
-from shardkv.tools.inspect.words import clock, ranges, span
-from shardkv.tools.page import (
+from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.common.page import (
     BAD,
     QUIET,
     ROLES,
@@ -30,6 +24,12 @@ from shardkv.tools.page import (
     group_name,
     roles,
 )
+from shardkv.tools.inspect.answers import Members
+from shardkv.tools.inspect.ask.entry_texts import Texts
+from shardkv.tools.inspect.ask.forks import Fork
+from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.judge.timeline import Configuration, Event, PeerTrace, commitment, groups_of, journal_events
+from shardkv.tools.inspect.words import clock, ranges, span
 
 CONFIGS_MAX = 50
 """Only the last configurations have a lane, this many."""

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from shardkv.tools.common.page import Grid, Note, Page
 from shardkv.tools.inspect.ask.entry_texts import entry_texts
 from shardkv.tools.inspect.ask.forks import forks, renewals_after
 from shardkv.tools.inspect.ask.gather import Progress
@@ -16,7 +17,6 @@ from shardkv.tools.inspect.judge.timeline import Event, PeerTrace, configuration
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.show.verdict_text import COLUMNS, HEADS, cells, details, headline, title, what_was_seen
 from shardkv.tools.inspect.words import safe
-from shardkv.tools.page import Grid, Note, Page
 
 WORDS = {"fine": "Fine", "partial": "Partly checked", "faulty": "Faulty"}
 

@@ -1,0 +1,263 @@
+"""`cluster.toml`, the manifest: what a cluster consists of. `setting_table` has its keys.
+
+**The rule about `created`**: a peer's directory is created once. A peer that starts again from an empty disk has
+forgotten its votes, and could lose acknowledged writes. So:
+
+* `created = false`: no peer of the group has ever run. After a crash in `up`, some directories may exist. They are
+  kept, and the missing ones are created.
+* `created = true`: if a directory is missing or empty, it has been lost. The peer is not started.
+
+`cluster.toml` is written before anything that it names, and always replaced as a whole. So after a crash it exists in
+its old or its new form, or nothing exists at all.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from shardkv.peer.first_format import WORK, is_old_peer, way_on
+from shardkv.peer.settings import PeerSettings, Tuning
+from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TOKEN_FILE, peer_name, settings_file
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
+from shardkv.tools.cluster.files.peer_file import FORMAT, follow_manifest, read_file
+from shardkv.tools.cluster.files.setting_table import (
+    CLUSTER_ID_BYTES,
+    KEYS,
+    MAX_GID,
+    MAX_GROUP_PEERS,
+    MAX_INCARNATION,
+    MAX_PEER,
+    MAX_PORT,
+    STORES,
+    File,
+    fields_of,
+    read_fields,
+    written_values,
+)
+from shardkv.tools.cluster.files.token_files import if_there, new_token, operators_token, read_tokens, write_tokens
+from shardkv.tools.cluster.files.toml_edit import TomlEdit
+from shardkv.tools.cluster.files.toml_file import (
+    SettingsError,
+)
+
+
+@dataclass(frozen=True)
+class GroupSpec:
+    """The peers of a group: their addresses and incarnations, in order of their numbers."""
+
+    addresses: tuple[str, ...]
+    incarnations: tuple[int, ...]
+    created: bool = False
+    active: bool = True
+    numbers: tuple[int, ...] = ()
+    """Their numbers. Empty means 0, 1 and so on."""
+
+    def __post_init__(self) -> None:
+        if self.numbers == tuple(range(len(self.addresses))):
+            object.__setattr__(self, "numbers", ())
+
+    @property
+    def peers(self) -> tuple[int, ...]:
+        """The numbers of the peers."""
+        return self.numbers or tuple(range(len(self.addresses)))
+
+    @property
+    def address_by_peer(self) -> dict[int, str]:
+        """The address of each."""
+        return dict(zip(self.peers, self.addresses, strict=True))
+
+    @property
+    def incarnation_by_peer(self) -> dict[int, int]:
+        """The incarnation of each."""
+        return dict(zip(self.peers, self.incarnations, strict=True))
+
+    def with_incarnation(self, peer: int, incarnation: int) -> GroupSpec:
+        """A copy in which this peer, if it is there, has another disk."""
+        known = self.incarnation_by_peer
+        return replace(self, incarnations=tuple(incarnation if one == peer else known[one] for one in self.peers))
+
+    @classmethod
+    def fresh(cls, addresses: tuple[str, ...]) -> GroupSpec:
+        """A group that has not been created yet, with new incarnations."""
+        return cls(addresses, tuple(1 + secrets.randbelow(MAX_INCARNATION) for _ in addresses))
+
+
+@dataclass(frozen=True)
+class Manifest(Tuning):
+    """The contents of `cluster.toml`. `write_manifest` stores it."""
+
+    cluster: bytes
+    groups: Mapping[int, GroupSpec] = field(default_factory=dict)
+    shards: int = 12
+    store: str = STORES[0]
+    local: bool = True
+    published: bool = False
+    join: bool = True
+    lease_reads: bool = False
+    keep_exports: int = 0
+    redis: int = 0
+    """Where the first peer of group 1 answers Redis' clients on this machine; 0: nowhere. The next peers have the next ports,
+    and the next groups begin 10 ports later. So peers from number 10 on get none."""
+    source: str = ""
+    """Names the keys that the cluster begins with (`shardkv.tools.cluster.old_keys`). "" if it begins
+    empty, or has them all."""
+    secret: Token | None = field(default_factory=new_token)
+    """What the peers prove to each other; None where only commands are run."""
+    token: Token | None = field(default_factory=operators_token)
+    """The operator's."""
+    token_is_own: bool = field(default=True, compare=False)
+    """False if this user has no `admin.token`. Then `token` is the one in SHARDKV_TOKEN, and is only for calls."""
+
+    @property
+    def controllers(self) -> tuple[str, ...]:
+        """The addresses of the controllers."""
+        return self.groups[0].addresses
+
+    def names(self, gid: int | None = None) -> list[str]:
+        """The names of all peers, or of the peers of one group, in order."""
+        return list(self.addresses(gid))
+
+    def addresses(self, gid: int | None = None) -> dict[str, str]:
+        """The addresses of these peers, by name."""
+        gids = sorted(self.groups) if gid is None else [gid]
+        return {peer_name(g, peer): address for g in gids for peer, address in self.groups[g].address_by_peer.items()}
+
+    def with_group(self, gid: int, group: GroupSpec) -> Manifest:
+        """A copy in which this group is added or replaced."""
+        return replace(self, groups=dict(sorted({**self.groups, gid: group}.items())))
+
+    def settings(self, folder: Path, gid: int, peer: int) -> PeerSettings:
+        """The settings of one peer, whose data is in `folder`. Raises `SettingsError` if a token is missing."""
+        if self.secret is None or self.token is None or not self.token_is_own:
+            missing = SECRET_FILE if self.secret is None else TOKEN_FILE
+            why = "cannot be read: run this as its owner" if (folder / missing).exists() else "is missing: put it back"
+            raise SettingsError(f"{folder / missing} {why}, the peers can't do without")
+        group = self.groups[gid]
+        peers = {number: parse_address(text) for number, text in group.address_by_peer.items()}
+        redis = self.redis + 10 * (gid - 1) + peer
+        cert, key = (if_there(folder, peer_name(gid, peer) + end) for end in (".crt", ".key"))
+        return PeerSettings(
+            cluster=self.cluster,
+            gid=gid,
+            peer=peer,
+            directory=folder.resolve() / peer_name(gid, peer),
+            listen=peers[peer],
+            peers=peers,
+            incarnations=group.incarnation_by_peer,
+            controllers=self.controllers,
+            cert=cert,
+            key=key,
+            redis=("127.0.0.1", redis) if self.redis and gid and peer < 10 and redis <= MAX_PORT else None,
+            secret=replace(self.secret, ca=if_there(folder, CA_FILE)),
+            admin=self.token.verifier,
+            **fields_of(self),
+        )
+
+    def write_settings(
+        self,
+        folder: Path,
+        gid: int,
+        routes: Mapping[str, Mapping[str, str]] | None = None,
+        overrule: Container[str] = (),
+    ) -> list[str]:
+        """Write the files of a group's peers, or bring them up to date. `routes` are by the peers' names.
+
+        Comments stay, and so do all keys that the manifest does not give. Of `OPTIONAL_KEYS`, the operator's own values stay
+        too, except those in `overrule`. Returns a line for each other value that was replaced. Raises `SettingsError` for a
+        file with a mistake, and leaves it as it is.
+
+        `up` creates the directories itself, so its files name no level, and version 0.1.0 can still read them."""
+        replaced = []
+        for peer in self.groups[gid].peers:
+            settings = self.settings(folder, gid, peer)
+            settings = replace(settings, routes=(routes or {}).get(settings.name, {}))
+            if self.local:
+                settings = replace(settings, level=FIRST_LEVEL)
+            replaced += follow_manifest(settings_file(folder, settings.name), settings, overrule, local=self.local)
+        return replaced
+
+
+def new_cluster_id() -> bytes:
+    """A random cluster id."""
+    return secrets.token_bytes(CLUSTER_ID_BYTES)
+
+
+def read_manifest(folder: Path) -> Manifest | None:
+    """The manifest of the cluster in `folder`, None if there is none. Raises `SettingsError`."""
+    path = folder / MANIFEST_FILE
+    if not path.exists() and not (folder / WORK).exists():
+        for directory in (folder.absolute(), *sorted(folder.glob(PEER_PATTERN))):
+            if is_old_peer(directory):  # imported, or gathered without the settings
+                raise SettingsError(way_on(directory))
+        return None
+    found = read_file(path, FORMAT)
+    groups = {}
+    for gid, table in found.numbered("groups", 1 << 16).items():
+        addresses = table.addresses("addresses")
+        incarnations = table.integers("incarnations", 1, MAX_INCARNATION)
+        if len(addresses) != len(incarnations) or len(addresses) > MAX_GROUP_PEERS:
+            raise table.wrong("incarnations", f"{len(incarnations)} of them for {len(addresses)} addresses")
+        numbers = table.integers("peers", 0, MAX_PEER) if "peers" in table else tuple(range(len(addresses)))
+        if len(numbers) != len(addresses) or list(numbers) != sorted(set(numbers)):
+            raise table.wrong("peers", f"must be {len(addresses)} rising numbers, one for each address")
+        created, active = table.boolean("created", False), table.boolean("active", True)
+        groups[gid] = GroupSpec(addresses, incarnations, created, active, numbers)
+        table.end()
+    if 0 not in groups:
+        raise found.wrong("groups", "group 0, the controllers, is missing")
+    secret, token, is_own = read_tokens(folder)
+    manifest = Manifest(
+        groups=groups, secret=secret, token=token, token_is_own=is_own, **read_fields(File.MANIFEST, found)
+    )
+    found.end()
+    return manifest
+
+
+def need_manifest(folder: Path) -> Manifest:
+    """The manifest of the cluster in `folder`. Raises `SettingsError` if there is none."""
+    manifest = read_manifest(folder)
+    if manifest is None:
+        raise SettingsError(
+            f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): start one with `shardkv up`, "
+            "or name another --dir"
+        )
+    return manifest
+
+
+def write_manifest(folder: Path, manifest: Manifest) -> None:
+    """Store `manifest` as `cluster.toml`, durably, and its tokens if they are not there. Comments in the file stay. Raises
+    `SettingsError` if the folder has other data."""
+    values = {
+        "format": FORMAT,
+        **written_values(File.MANIFEST, manifest, folder),
+        "groups": {
+            str(gid): {
+                "created": group.created,
+                "active": group.active,
+                **({"peers": list(group.numbers)} if group.numbers else {}),
+                "addresses": list(group.addresses),
+                "incarnations": list(group.incarnations),
+            }
+            for gid, group in sorted(manifest.groups.items())
+        },
+    }
+    if max(manifest.groups, default=0) > MAX_GID:
+        raise SettingsError(f"group {max(manifest.groups)}: the number of a group is at most {MAX_GID}")
+    is_new = not (folder / MANIFEST_FILE).exists()
+    if is_new:
+        refuse_other_data(folder)
+    file = TomlEdit(folder / MANIFEST_FILE, values)
+    defaults = {row.key: row.default for row in KEYS[File.MANIFEST]}
+    for key in {**file.values, **values}:
+        if key in values or file.values[key] != defaults.get(key):  # a default that the operator has written stays
+            file.set(key, values.get(key))
+    if is_new:
+        ignore_in_git(folder)
+    write_tokens(folder, manifest.secret, manifest.token if manifest.token_is_own else None)
+    file.save()

@@ -1,0 +1,138 @@
+"""What may be done to a peer's directory. It may be a link or a mount point, and have files that are not the peer's."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from shardkv.peer.first_format import refuse_old_peer
+from shardkv.peer.settings import PeerSettings
+from shardkv.places import peer_name
+from shardkv.raftlog.types import NEAR
+from shardkv.store.directory import sync_directory
+from shardkv.store.engine import CannotOpen, StoreError
+from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.stamp import Stamp, read_stamp
+from shardkv.tools.cluster.files.claim import INSIDE, REPLACED
+
+OWN_NAMES = ("log", "state", "ballast", "tokens", "addresses", "epoch", "retired", "forked", "exports", "repair")
+"""What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
+
+
+def refuse_foreign(settings: PeerSettings) -> None:
+    """Raise `CannotOpen` if the peer's directory is a link to nothing, or has the data of a store or of another peer."""
+    directory = settings.directory
+    if directory.is_symlink() and not directory.exists():
+        raise CannotOpen(f"{directory} is a link to {directory.readlink()}, which is not there: is its disk mounted?")
+    if directory.exists() and not directory.is_dir():
+        raise CannotOpen(f"{directory} is a file, not the directory of a peer")
+    stamps = [stamp for kind in ("log", "state") if (stamp := _stamp(directory / kind)) is not None]
+    own = (settings.cluster, settings.gid, settings.peer)
+    if stamps and own not in [(stamp.cluster, stamp.gid, stamp.peer) for stamp in stamps]:
+        whose = "a store" if not any(stamps[0].cluster) else "another cluster"
+        if stamps[0].cluster == settings.cluster:
+            whose = peer_name(stamps[0].gid, stamps[0].peer)
+        raise CannotOpen(
+            f"{directory} has the data of {whose}: move it away, or give {settings.name} another directory"
+        )
+
+
+def is_empty(directory: Path) -> bool:
+    """Whether it is missing, or has only what a new file system has, and a log/ that was not finished."""
+    names = {one.name for one in directory.iterdir()} if directory.exists() else set()
+    return names <= {"lost+found", f"log{TEMPORARY_SUFFIX}"}
+
+
+def own_incarnation(settings: PeerSettings) -> int | None:
+    """That of the disk in the peer's directory. None if there is none of this peer that can be read."""
+    stamp = _stamp(settings.directory / "log") or _stamp(settings.directory / "state")
+    if stamp is None or (stamp.cluster, stamp.gid, stamp.peer) != (settings.cluster, settings.gid, settings.peer):
+        return None
+    return stamp.incarnation
+
+
+def as_on_disk(settings: PeerSettings) -> PeerSettings:
+    """The settings with the incarnation of the peer's directory: its file may be a copy from before the disk was made.
+
+    A file gets a greater incarnation only when the disks before it are given up. Then this raises `CannotOpen`, as
+    for the file of another shard group with the same number."""
+    own = own_incarnation(settings)
+    if own is None or own == settings.incarnation:
+        return settings
+    refuse_old_peer(settings.directory)  # its migration gives it the incarnation
+    if own < settings.incarnation or (settings.gid and own - settings.incarnation >= NEAR):
+        raise CannotOpen(_other_disk_text(settings, own))
+    return replace(settings, incarnations={**settings.incarnations, settings.peer: own})
+
+
+def refuse_existing(settings: PeerSettings) -> None:
+    """Before a first start: raise `CannotOpen` if the peer has a disk already. Nothing is set aside, for the file may be the
+    old one of the two."""
+    own = own_incarnation(settings)
+    if own is not None and abs(own - settings.incarnation) >= NEAR:
+        raise CannotOpen(_other_disk_text(settings, own))
+    if (settings.directory / "log").exists():
+        raise CannotOpen(f"{settings.directory} exists already: start the peer without --new")
+
+
+def _other_disk_text(settings: PeerSettings, own: int) -> str:
+    head = f"{settings.directory} has incarnation {own}, and the settings say {settings.incarnation}"
+    if abs(own - settings.incarnation) < NEAR:
+        return f"{head}: this disk was replaced. Put the newer one back, or run `shardkv peer replace {settings.name}`"
+    if settings.gid:
+        return f"{head}: they are of two groups with the number {settings.gid}. Use the file that has made this disk"
+    return (
+        f"{head}: `shardkv ctrl renew` lies between them. If the file is the new one, move the old data away, and use "
+        f"`shardkv serve --new`. If the disk is, write its incarnation into [peers.{settings.peer}], and start without --new"
+    )
+
+
+def _stamp(database: Path) -> Stamp | None:
+    """None if it is missing or damaged."""
+    with suppress(StoreError, OSError):
+        if database.is_dir():
+            with closing(LmdbEngine.open_readonly(database, ("meta",), lock=False)) as engine, engine.read() as txn:
+                return read_stamp(txn, str(database))
+    return None
+
+
+def aside_place(directory: Path) -> Path:
+    """Where `set_aside` keeps the old data: beside the directory, or in it if the directory itself must stay. Raises
+    `CannotOpen` if something else than older data is there."""
+    stays = directory.is_symlink() or os.path.ismount(directory) or not _is_all_own(directory)
+    stays = stays or not os.access(directory.parent, os.W_OK)
+    place = directory / INSIDE if stays else directory.with_name(directory.name + REPLACED)
+    if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _is_all_own(place)):
+        raise CannotOpen(f"{place} is not the old data of a peer: move it away")
+    return place
+
+
+def set_aside(directory: Path) -> None:
+    """Take the peer's data out of use, and remove what was set aside the last time. After a crash, call it again."""
+    if not directory.exists():
+        return
+    place, entries = aside_place(directory), _own_entries(directory)
+    if place.parent == directory and not entries:
+        return
+    if place.exists():
+        shutil.rmtree(place)
+    if place.parent != directory:
+        directory.rename(place)
+    else:
+        place.mkdir(0o700)
+        for entry in entries:
+            entry.rename(place / entry.name)
+        sync_directory(place)
+    sync_directory(place.parent)
+
+
+def _own_entries(directory: Path) -> list[Path]:
+    entries = sorted(directory.iterdir()) if directory.exists() else []
+    return [entry for name in OWN_NAMES for entry in entries if entry.name.lstrip(".").partition(".")[0] == name]
+
+
+def _is_all_own(directory: Path) -> bool:
+    return not directory.exists() or len(_own_entries(directory)) == len(list(directory.iterdir()))

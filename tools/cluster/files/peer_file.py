@@ -1,0 +1,196 @@
+"""The file of a peer. It contains nothing that the peer learns while it runs, so it can be copied or written again at any
+time. `setting_table` has its keys."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Container
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from shardkv.peer.first_format import WORK, is_old_settings, way_on
+from shardkv.peer.settings import PeerSettings
+from shardkv.places import MANIFEST_FILE, settings_file
+from shardkv.raftlog.net.address import Address, address_text, is_loopback
+from shardkv.tools.cluster.files.setting_table import (
+    KEYS,
+    MAX_GROUP_PEERS,
+    MAX_INCARNATION,
+    File,
+    check_relations,
+    read_fields,
+    written_values,
+)
+from shardkv.tools.cluster.files.toml_edit import TomlEdit
+from shardkv.tools.cluster.files.toml_file import (
+    SettingsError,
+    TomlTable,
+    shown,
+    toml_text,
+    write_durably,
+)
+from shardkv.user_files import read_toml, without_secrets
+
+FORMAT = 1
+"""Of `cluster.toml`, and of a peer's file without a level."""
+LEVEL_FORMAT = 2
+"""Of a peer's file with a level."""
+FOLLOWS = "kept up to date by shardkv; remove this comment to set your own"
+"""The comment on those of `OPTIONAL_KEYS` that `up` has written."""
+OPTIONAL_KEYS = tuple(row.key for row in KEYS[File.PEER] if row.follows)
+"""What `up` writes into a peer's file, unless the operator has written something else."""
+
+
+def read_file(path: Path, newest: int) -> TomlTable:
+    """A file of either kind. Raises `SettingsError` if it has another format."""
+    if (path.parent / WORK).exists():
+        raise SettingsError(f"{path.parent}: its upgrade is not finished: run `shardkv upgrade --dir {path.parent}`")
+    found = TomlTable.read(path)
+    found.version("format", newest)
+    if is_old_settings(found.values):
+        raise SettingsError(way_on(path))
+    return found
+
+
+def read_settings(path: Path) -> PeerSettings:
+    """Read the file of a peer. Raises `SettingsError`."""
+    found = read_file(path, LEVEL_FORMAT)
+    values = read_fields(File.PEER, found)
+    peers: dict[int, Address] = {}
+    incarnations: dict[int, int] = {}
+    for number, table in found.numbered("peers", MAX_GROUP_PEERS).items():
+        peers[number] = table.address("address")
+        incarnations[number] = table.integer("incarnation", 1, MAX_INCARNATION)
+        table.end()
+    if (peer := values["peer"]) not in peers:
+        raise found.wrong("peer", f"peer {peer} is not in [peers], which has {', '.join(map(str, sorted(peers)))}")
+    return settings_of(found, values, peers, incarnations)
+
+
+def settings_of(
+    found: TomlTable, values: dict[str, Any], peers: dict[int, Address], incarnations: dict[int, int]
+) -> PeerSettings:
+    """The settings with the `values` that were read from `found`. Raises `SettingsError` if they do not fit together."""
+    if len(set(peers.values())) != len(peers):
+        raise found.wrong("peers", "two peers have the same address")
+    values["listen"] = values["listen"] or peers[values["peer"]]
+    values["secret"] = replace(values["secret"], ca=values.pop("ca"))
+    settings = PeerSettings(peers=peers, incarnations=incarnations, **values)
+    found.end()
+    _check(settings, found)
+    return settings
+
+
+def refuse_other_shards(path: Path, settings: PeerSettings) -> None:
+    """Raise `SettingsError` if the manifest of the same cluster is beside a peer's file, and has another number of shards."""
+    try:
+        found = read_toml(path.with_name(MANIFEST_FILE))
+    except (OSError, ValueError):
+        return  # a peer does not need it
+    if found.get("cluster") == settings.cluster.hex() and found.get("shards", settings.shards) != settings.shards:
+        raise SettingsError(f"{path}: shards: is {settings.shards}, but {MANIFEST_FILE} has {shown(found['shards'])}")
+
+
+def _check(settings: PeerSettings, found: TomlTable) -> None:
+    """Raises `SettingsError` if the settings do not fit together."""
+    host = settings.listen[0]
+    if "level" in found and found.values["format"] < LEVEL_FORMAT:
+        raise found.wrong("level", f"a file with a level must have `format = {LEVEL_FORMAT}`")
+    if settings.cert is None and (settings.key or settings.ca):
+        raise found.wrong("cert", "is missing: `key` and `ca` need it")
+    if settings.cert is None and settings.encrypt is not False and not is_loopback(host):
+        raise found.wrong(
+            "listen", f"other machines can reach {without_secrets(host)}: this needs a certificate (`shardkv init`)"
+        )
+    if settings.redis is not None:
+        if settings.gid == 0:
+            raise found.wrong(
+                "redis", "the controllers do not answer Redis' clients, only the peers of shard groups do"
+            )
+        if settings.encrypt is not False and not is_loopback(settings.redis[0]):
+            host = without_secrets(settings.redis[0])
+            raise found.wrong("redis", f"other machines can reach {host}, and this port is not encrypted")
+
+
+def settings_text(settings: PeerSettings, base: Path) -> str:
+    """The text of a peer's file that will be stored in the folder `base`."""
+    return toml_text(_values(settings, base))
+
+
+def _values(settings: PeerSettings, base: Path) -> dict[str, Any]:
+    assert settings.secret is not None, "a file always has a secret"
+    values = written_values(File.PEER, settings, base)
+    if settings.listen == settings.peers[settings.peer]:
+        del values["listen"]
+    return {
+        "format": LEVEL_FORMAT if "level" in values else FORMAT,
+        **values,
+        "peers": {
+            str(number): {"address": address_text(address), "incarnation": settings.incarnations[number]}
+            for number, address in sorted(settings.peers.items())
+        },
+    }
+
+
+def write_peer_settings(folder: Path, settings: PeerSettings, base: Path) -> None:
+    """Write a peer's file into `folder`, durably. Of a file that is there, only the values that differ are changed. Only its
+    owner may read it: it has the cluster's secret. `base` is the folder in which the file will be used. Raises
+    `SettingsError` if the file that is there has a mistake."""
+    path = settings_file(folder, settings.name)
+    if not path.exists():
+        write_durably(path, settings_text(settings, base), secret=True)
+        return
+    old = read_settings(path)
+    if old.directory == settings.directory.resolve():  # by whatever link
+        old = replace(old, directory=settings.directory)
+    before, after = _values(old, base), _values(settings, base)
+    file = TomlEdit(path)
+    for key in {**before, **after}:
+        if before.get(key) != after.get(key):
+            file.set(key, after.get(key))
+    file.save(secret=True)
+
+
+def follow_manifest(path: Path, settings: PeerSettings, overrule: Container[str], *, local: bool) -> list[str]:
+    """Bring a peer's file up to date with `settings`, which come from the manifest. See `Manifest.write_settings`."""
+    base = path.parent.resolve()
+    wanted = _values(settings, base)
+    is_new = not path.exists()
+    before = wanted if is_new else _values(_same_peer(path, settings, local=local), base)
+    file, replaced = TomlEdit(path, wanted), []
+    for key in dict.fromkeys((*wanted, *OPTIONAL_KEYS)):
+        there, value = file.values.get(key), wanted.get(key)
+        if key in ("data", "level") or (key == "format" and file.values[key] >= wanted[key]) or there is value is None:
+            continue
+        differs = before.get(key) != value
+        if key in OPTIONAL_KEYS:
+            is_own = there is not None and key not in overrule and file.comment(key) != FOLLOWS
+            if is_own and (differs or value is None or file.comment(key)):
+                continue
+            file.set(key, value, FOLLOWS if local else "")
+        elif differs:
+            file.set(key, value)
+        if differs and there is not None and key not in overrule and key not in ("format", "routes"):
+            was = "" if key in ("secret", "admin", "peers") else f" (it was {shown(there)})"
+            replaced.append(f"{path}: `{key}` is set from the cluster's files{was}: to change it, edit those")
+    check_relations(TomlTable(path, file.values))  # the operator's own values may not fit the cluster's
+    file.save(secret=True)
+    return replaced
+
+
+def _same_peer(path: Path, settings: PeerSettings, *, local: bool) -> PeerSettings:
+    """What is in the file now. Raises `SettingsError` unless it is understood, and is that of this peer."""
+    way_out = "correct the file, or remove it to get a new one"
+    try:
+        old = read_settings(path)
+    except SettingsError as error:
+        raise SettingsError(f"{error}; {way_out}") from error
+    if (old.cluster, old.name) != (settings.cluster, settings.name):
+        whose = old.name if old.cluster == settings.cluster else "another cluster"
+        raise SettingsError(f"{path}: this is a file of {whose}; {way_out}")
+    if local and old.directory != Path(os.path.realpath(settings.directory)):
+        raise SettingsError(
+            f'{path}: data: must be "{settings.name}" for `shardkv up`; make {settings.directory} a link to {old.directory}'
+        )
+    return old

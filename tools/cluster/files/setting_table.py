@@ -1,0 +1,329 @@
+"""The table of settings: one row for each key of a peer's file and of `cluster.toml`, and for each option of `serve`.
+
+Reading, writing, the checks of a `Layout`, and the options of `up`, `init` and `serve` come from the rows. Only `format`,
+`[peers]` and `[groups]` have none. To add a setting for a whole cluster, add a row to `TUNING`, and a field to `Tuning`.
+
+**The rule**: earlier releases refuse a key that they do not know. So a new key is not written with its default.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, fields, replace
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from shardkv.peer.settings import FOUNDS
+from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS
+from shardkv.raftlog.net.access import TOKEN_BYTES
+from shardkv.raftlog.net.address import address_text
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.tools.cluster.files.toml_file import TomlTable
+
+CLUSTER_ID_BYTES = 16
+STORES = ("kvraft", "kvsrv")
+MAX_SHARDS = 1 << 14
+MAX_GROUP_PEERS = 9
+MAX_EXPORTS = 10_000
+MAX_PORT = 65_535
+MAX_GID = MAX_PEER = (1 << 31) - 1
+MAX_INCARNATION = (1 << 63) - 1
+"""The largest integer of TOML."""
+
+
+# --- kinds of values -------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Kind:
+    """How a value is checked, and how it is written."""
+
+    read: Callable[[TomlTable, str], Any]
+    write: Callable[[Any, Path], Any] = lambda value, folder: value
+    """From a value and the folder of the file to what TOML can hold."""
+    allowed: range | tuple[str, ...] | None = None
+    """All values of an integer or of a choice."""
+
+
+def integer(least: int, most: int) -> Kind:
+    """An integer from `least` to `most`."""
+    return Kind(lambda table, key: table.integer(key, least, most), allowed=range(least, most + 1))
+
+
+def _choice(choices: tuple[str, ...]) -> Kind:
+    return Kind(lambda table, key: table.choice(key, choices, choices[0]), allowed=choices)
+
+
+def _hex(length: int) -> Kind:
+    return Kind(lambda table, key: table.hex(key, length), lambda value, folder: value.hex())
+
+
+def _under(path: Path, folder: Path) -> str:
+    """Relative to `folder` if it is in there."""
+    return str(path.relative_to(folder) if path.is_relative_to(folder) else path)
+
+
+def _map_bytes(found: TomlTable, key: str) -> int:
+    from shardkv.store.map_size import LEAST_BYTES, MOST_BYTES
+
+    return found.integer(key, LEAST_BYTES, MOST_BYTES)
+
+
+def _limits(found: TomlTable, key: str) -> dict[str, int]:
+    from shardkv.raftlog.net.tcp_server import ServerLimits
+
+    table = found.table(key)
+    limits = {one.name: table.integer(one.name, 1, 1 << 40) for one in fields(ServerLimits) if one.name in table}
+    table.end()
+    try:
+        ServerLimits(**limits)
+    except ValueError as error:
+        raise found.wrong(key, str(error)) from error
+    return limits
+
+
+BOOLEAN = Kind(lambda table, key: table.boolean(key, False))
+INCARNATIONS = Kind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
+_ADDRESS = Kind(TomlTable.address, lambda address, folder: address_text(address))
+_ADDRESSES = Kind(TomlTable.addresses, lambda addresses, folder: list(addresses))
+_FILE = Kind(TomlTable.place, _under)
+_DIRECTORY = Kind(lambda table, key: Path(os.path.realpath(table.place(key))), _under)
+
+
+# --- the rows --------------------------------------------------------------------------------------------------------
+
+
+class File(Enum):
+    """The kinds of files."""
+
+    PEER = "the file of a peer"
+    MANIFEST = "cluster.toml"
+    OPTIONS = "the options and variables of `serve`, in place of the file of a peer"
+
+
+REQUIRED: Any = object()
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A key of a file."""
+
+    key: str
+    kind: Kind
+    default: Any = REQUIRED
+    always: tuple[File, ...] = ()
+    """The files into which even the default is written."""
+    follows: bool = False
+    """`up` keeps it up to date in a peer's file, unless the operator has written another value there."""
+    up: str | None = None
+    init: str | None = None
+    serve: str | None = None
+    """The help of its option in each of these commands. None: there is no such option."""
+    usual: Any = None
+    """The default of the option, if the key is required."""
+    field: str = ""
+    """Its name in `PeerSettings` or `Manifest`, if that is not the key."""
+    old_key: str = ""
+    """Its name in an earlier release."""
+
+    @property
+    def name(self) -> str:
+        """Of its field."""
+        return self.field or self.key
+
+    def read(self, table: TomlTable) -> Any:
+        """Its value in a file. Raises `SettingsError`."""
+        if self.default is REQUIRED or self.key in table:
+            return self.kind.read(table, self.key)
+        return self.kind.read(table, self.old_key) if self.old_key and self.old_key in table else self.default
+
+
+_CLUSTER = Setting("cluster", _hex(CLUSTER_ID_BYTES), serve="The cluster's id: 32 hex digits.")
+_SHARDS = Setting(
+    "shards", integer(1, MAX_SHARDS), usual=12, up="Shards of a new cluster.", init="It never changes later."
+)
+_GID = Setting("gid", integer(0, MAX_GID), serve="The peer's group; 0 for the controllers.")
+_DATA = Setting("data", _DIRECTORY, field="directory", serve="Its directory. It writes nowhere else.")
+_LISTEN = Setting("listen", _ADDRESS, None, serve="The address to listen on.  [default: its own in --peers]")
+_CONTROLLERS = Setting("controllers", _ADDRESSES, serve="The addresses of the controllers, with commas.")
+_METRICS = Setting("metrics", _ADDRESS, None, serve="The address at which it answers monitors and probes.")
+_TLS = (
+    Setting("cert", _FILE, None, follows=True, old_key="certificate", serve="The file with its certificate."),
+    Setting("key", _FILE, None, follows=True, serve="The file with the certificate's key."),
+    Setting("ca", _FILE, None, follows=True, serve="The file with the authority of all peers."),
+)
+_STORE_HELP = "The configuration is kept by a Raft group (kvraft), or by one server (kvsrv)."
+_STORE = Setting(
+    "store", _choice(STORES), STORES[0], always=(File.PEER, File.MANIFEST), up=_STORE_HELP, init=_STORE_HELP
+)
+
+TUNING = (
+    Setting(
+        "lease_reads",
+        BOOLEAN,
+        False,
+        always=(File.MANIFEST,),
+        follows=True,
+        up="Leaders of a new cluster answer gets under their lease.",
+        init="Leaders answer gets under their lease.",
+    ),
+    Setting(
+        "keep_exports",
+        integer(0, MAX_EXPORTS),
+        0,
+        always=(File.MANIFEST,),
+        follows=True,
+        up="Each peer of a new cluster keeps N exports of its disk, one per compaction of its log, for `inspect replay`.",
+    ),
+    Setting(
+        "election_timeout_ms",
+        integer(ELECTION_MS, ELECTION_MOST_MS),
+        ELECTION_MS,
+        follows=True,
+        up="The shortest election time-out of a new cluster.",
+        init="The shortest election time-out. Raise it for links between regions.",
+    ),
+    Setting(
+        "heartbeat_ms",
+        integer(HEARTBEAT_MS, HEARTBEAT_MOST_MS),
+        HEARTBEAT_MS,
+        follows=True,
+        up="The time between heartbeats in a new cluster; at most a third of the election time-out.",
+        init="The time between heartbeats; at most a third of the election time-out.",
+    ),
+)
+"""What is chosen for a whole cluster, and may differ for a single peer."""
+
+CLUSTER_WIDE = (_SHARDS, _STORE, *TUNING)
+"""What goes from an option to the `Layout`, from there to the `Manifest`, and from there to each peer."""
+
+KEYS = {
+    File.PEER: (
+        Setting("level", Kind(lambda table, key: table.version(key, LEVEL)), FIRST_LEVEL),
+        _CLUSTER,
+        Setting("secret", Kind(TomlTable.token, lambda token, folder: token.text)),
+        Setting("admin", _hex(TOKEN_BYTES)),
+        _GID,
+        Setting("peer", integer(0, MAX_PEER)),
+        Setting("added", BOOLEAN, False),
+        _DATA,
+        _LISTEN,
+        _CONTROLLERS,
+        _STORE,
+        _SHARDS,
+        *_TLS,
+        *TUNING,
+        Setting("map_bytes", Kind(_map_bytes), None),
+        _METRICS,
+        Setting("redis", _ADDRESS, None, follows=True),
+        Setting("limits", Kind(_limits, lambda limits, folder: dict(limits)), {}),
+        Setting(
+            "routes", Kind(TomlTable.routes, lambda routes, folder: dict(sorted(routes.items()))), {}, follows=True
+        ),
+    ),
+    File.MANIFEST: (
+        _CLUSTER,
+        Setting("local", BOOLEAN, True, always=(File.MANIFEST,)),
+        Setting("published", BOOLEAN, False, always=(File.MANIFEST,)),
+        Setting("join", BOOLEAN, True, always=(File.MANIFEST,)),
+        _SHARDS,
+        _STORE,
+        *TUNING,
+        Setting("redis", integer(0, MAX_PORT), 0, always=(File.MANIFEST,)),
+        Setting("source", Kind(TomlTable.text), ""),
+    ),
+    File.OPTIONS: (
+        _CLUSTER,
+        _GID,
+        Setting("peer", integer(0, MAX_PEER), None, serve="Its number.  [default: the end of the host's name, -N]"),
+        Setting("peers", _ADDRESSES, serve="The addresses of peer 0, 1 and so on of its group, with commas."),
+        _CONTROLLERS,
+        _DATA,
+        Setting("secret_file", _FILE, serve="The file with the cluster's secret; while that changes, with two."),
+        Setting("admin_file", _FILE, serve="The file with the operator's token."),
+        *_TLS,
+        _LISTEN,
+        _METRICS,
+        Setting(
+            "found",
+            _choice(FOUNDS),
+            "",
+            serve="An empty peer may found its group. With `cluster`, a shard group also makes the first configuration. "
+            "Remove it after the first start.",
+        ),
+        Setting("heal", BOOLEAN, False, serve="An empty peer asks its group to replace its lost disk."),
+        Setting(
+            "incarnations",
+            INCARNATIONS,
+            (),
+            serve="Those of --peers, with commas, if `init` or `ctrl renew` has chosen them for the group.",
+        ),
+        replace(_SHARDS, default=_SHARDS.usual, serve="The cluster's number of shards.  [default: 12]"),
+        *(replace(row, serve="As in a settings file.") for row in TUNING),
+    ),
+}
+"""The keys of each file, in the order in which they are written."""
+
+
+# --- what comes from the rows ----------------------------------------------------------------------------------------
+
+
+def read_fields(file: File, table: TomlTable) -> dict[str, Any]:
+    """The values in a file, by the names of their fields. Raises `SettingsError`."""
+    values = {row.name: row.read(table) for row in KEYS[file]}
+    check_relations(table)
+    return values
+
+
+def check_relations(table: TomlTable) -> None:
+    """Raise `SettingsError` if the values of a file for `TUNING` do not fit together."""
+    if found := _conflict({row.key: row.read(table) for row in TUNING}, str):
+        raise table.wrong(*found)
+
+
+def _conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[str, str] | None:
+    """A setting that does not fit the others, and why."""
+    election, heartbeat, name = values["election_timeout_ms"], values["heartbeat_ms"], named("election_timeout_ms")
+    if values["lease_reads"] and election != ELECTION_MS:
+        why = "a follower with a shorter time-out could elect another leader during the lease"
+        return named("lease_reads"), f"cannot be used with {name} {election}: {why}"
+    if 3 * heartbeat > election:
+        return named("heartbeat_ms"), f"{heartbeat} needs {name} of at least {3 * heartbeat}, not {election}"
+    return None
+
+
+def written_values(file: File, source: object, folder: Path) -> dict[str, Any]:
+    """What a file in `folder` says about the fields of `source`, by key."""
+    values = fields_of(source, KEYS[file])
+    return {
+        row.key: row.kind.write(values[row.name], folder)
+        for row in KEYS[file]
+        if file in row.always or values[row.name] != row.default
+    }
+
+
+def fields_of(source: object, rows: Iterable[Setting] = CLUSTER_WIDE) -> dict[str, Any]:
+    """The values that `source` has for these rows, by the names of their fields."""
+    return {row.name: getattr(source, row.name) for row in rows}
+
+
+def option_name(key: str) -> str:
+    """`--lease-reads` for `lease_reads`."""
+    return f"--{key.replace('_', '-')}"
+
+
+def variable_name(key: str) -> str:
+    """The variable that stands for an option of `serve`."""
+    return f"SHARDKV_{key.upper()}"
+
+
+def wrong_option(values: Mapping[str, Any]) -> str:
+    """One line about what is wrong with the values for `TUNING`, which were given as options. "" if nothing is."""
+    values = {row.key: values.get(row.key, row.default) for row in TUNING}
+    for row in TUNING:
+        allowed, value = row.kind.allowed, values[row.key]
+        if isinstance(allowed, range) and (type(value) is not int or value not in allowed):
+            return f"{option_name(row.key)} {value}: it must be {allowed[0]}..{allowed[-1]}"
+    return ": ".join(_conflict(values, option_name) or ())

@@ -1,0 +1,108 @@
+"""The two tokens beside `cluster.toml`: the cluster's secret, and the operator's token."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from dataclasses import replace
+from pathlib import Path
+
+from shardkv.places import CA_FILE, SECRET_FILE, TOKEN_FILE
+from shardkv.raftlog.net.access import TOKEN_BYTES, Token
+from shardkv.tools.cluster.files.toml_file import (
+    SettingsError,
+    reading,
+    write_durably,
+)
+from shardkv.tools.common.failure import warn
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text, user_path
+
+
+def new_token(encrypt: bool | None = None) -> Token:
+    """A random one."""
+    return Token(secrets.token_bytes(TOKEN_BYTES), encrypt)
+
+
+def _variables_token() -> Token | None:
+    try:
+        return Token.parse(text) if (text := os.environ.get("SHARDKV_TOKEN")) else None
+    except ValueError as error:
+        raise SettingsError(f"SHARDKV_TOKEN: {error}") from None
+
+
+def operators_token() -> Token:
+    """For a new cluster: the one in SHARDKV_TOKEN, else a random one. Raises `SettingsError` for a text that is none.
+    Whether there is TLS is the new cluster's matter."""
+    return replace(_variables_token() or new_token(), encrypt=None)
+
+
+_shared: set[bytes] = set()
+"""The tokens that this process has put into SHARDKV_TOKEN itself."""
+
+
+def share_token() -> None:
+    """Give all clusters that this process and its children make from now on the same operator's token, so that a client of
+    them need not be told which one it is."""
+    if not os.environ.get("SHARDKV_TOKEN"):
+        token = new_token()
+        _shared.add(token.secret)
+        os.environ["SHARDKV_TOKEN"] = token.text
+
+
+def if_there(folder: Path, name: str) -> Path | None:
+    """The whole path of a file in `folder`. None if it does not exist."""
+    return folder.resolve() / name if (folder / name).exists() else None
+
+
+def read_token(path: Path, ca: str | None = None) -> Token | None:
+    """The token in a file of a cluster's directory, None if there is no such file. While the secret changes, its file has
+    two: then this is the first. Raises `SettingsError`."""
+    if not path.exists():
+        return None
+    with reading(path):
+        text = read_text(path, TOKEN_FILE_BYTES)
+        has_two = path.name == SECRET_FILE and [len(word) >= 2 * TOKEN_BYTES for word in text.split()] == [True, True]
+        first, *_ = map(Token.parse, text.split() if has_two else [text])
+        return _with_authority(first, path.parent, ca)
+
+
+def _token_if_allowed(path: Path, ca: str | None = None) -> Token | None:
+    """As `read_token`, but also None if the file is another user's. Who has a token needs no other secret."""
+    try:
+        return read_token(path, ca)
+    except SettingsError as error:
+        if isinstance(error.__cause__, PermissionError):
+            return None
+        raise
+
+
+def _with_authority(token: Token | None, folder: Path, ca: str | None) -> Token | None:
+    try:
+        return token and replace(token, ca=user_path(ca).absolute() if ca else if_there(folder, CA_FILE))
+    except ValueError as error:
+        raise SettingsError(f"SHARDKV_CA: {error}") from error
+
+
+def read_tokens(folder: Path) -> tuple[Token | None, Token | None, bool]:
+    """The cluster's secret, the operator's token, and whether that is from `folder`, and not from SHARDKV_TOKEN. Raises
+    `SettingsError`."""
+    ca = os.environ.get("SHARDKV_CA")
+    own = _token_if_allowed(folder / TOKEN_FILE, ca)
+    return (
+        _token_if_allowed(folder / SECRET_FILE),
+        own or _with_authority(_variables_token(), folder, ca),
+        own is not None,
+    )
+
+
+def write_tokens(folder: Path, secret: Token | None, token: Token | None) -> None:
+    """Store the cluster's secret and the operator's token, unless there is one already."""
+    if secret is not None and not (folder / SECRET_FILE).exists():
+        write_durably(folder / SECRET_FILE, secret.text + "\n", secret=True)
+    if token is not None and not (folder / TOKEN_FILE).exists():
+        write_durably(folder / TOKEN_FILE, token.text + "\n", secret=True)
+        if token.secret not in _shared and token.secret.hex() in os.environ.get("SHARDKV_TOKEN", "").lower():
+            warn(
+                "the token in SHARDKV_TOKEN is now the operator's token of this cluster, and may do everything. If that "
+                "was not meant, make the cluster again without the variable"
+            )

@@ -1,0 +1,94 @@
+"""Change values in a TOML file that people edit, too. Their comments, order and spelling stay."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from shardkv.tools.cluster.files.toml_file import SettingsError, exposure, reading, toml_text, write_durably
+from shardkv.user_files import TOML_BYTES, parse_toml, read_text
+
+
+class TomlEdit:
+    """A file while it is changed. If it does not exist, it begins with the values `new`. Raises `SettingsError`.
+
+    tomlkit is slow to load, so it is used only for a file with something to keep."""
+
+    def __init__(self, path: Path, new: Mapping[str, Any] | None = None) -> None:
+        self._path = path
+        self._changed = new is not None and not path.exists()
+        with reading(path):
+            self._text = toml_text(new or {}) if self._changed else read_text(path, TOML_BYTES)
+            self.values = parse_toml(self._text)
+        self._document: Any = None
+        self._is_plain = "#" not in self._text and self._text == _plain_text(self.values)
+
+    def _parsed(self) -> Any:
+        import tomlkit
+
+        if self._document is None:
+            with reading(self._path):
+                self._document = tomlkit.parse(toml_text(self.values) if self._is_plain else self._text)
+        return self._document
+
+    def comment(self, key: str) -> str:
+        """The comment at the end of the key's line."""
+        if key not in self.values or (self._is_plain and self._document is None):
+            return ""
+        trivia = getattr(self._parsed().item(key), "trivia", None)  # a table in several pieces has none
+        return "" if trivia is None else str(trivia.comment).lstrip("#").strip()
+
+    def set(self, key: str, value: Any, comment: str = "") -> None:
+        """Give a key at the top this value; None removes it. It gets the `comment` if it has none."""
+        comment = comment if value is not None and not self.comment(key) else ""
+        if self.values.get(key) == value and not comment:
+            return
+        if comment or self._document is not None or not self._is_plain:
+            _change(self._parsed(), key, self.values.get(key), value)
+            if comment and hasattr(item := self._document.item(key), "comment"):
+                item.comment(comment)
+        if value is None:
+            del self.values[key]
+        else:
+            self.values[key] = value
+        self._changed = True
+
+    def save(self, *, secret: bool = False) -> None:
+        """Write the file durably, if it has changed, or has a secret that others may read."""
+        text = self._text
+        if self._changed:
+            text = toml_text(self.values) if self._document is None else self._document.as_string()
+            with reading(self._path):
+                if parse_toml(text) != self.values:
+                    raise SettingsError(
+                        f"{self._path}: cannot be changed as it is laid out: write each table in one piece"
+                    )
+        if self._changed or (secret and exposure(self._path)):
+            write_durably(self._path, text, secret=secret)
+
+
+def _plain_text(values: Mapping[str, Any]) -> str | None:
+    try:
+        return toml_text(values)
+    except TypeError:  # a date, which we never write
+        return None
+
+
+def _change(table: Any, key: str, old: Any, new: Any) -> None:
+    """Change as little as possible."""
+    if new is None:
+        del table[key]
+    elif isinstance(old, dict) and isinstance(new, dict):
+        for inner in {**old, **new}:
+            _change(table[key], inner, old.get(inner), new.get(inner))
+    elif isinstance(old, list) and isinstance(new, list):
+        for place, value in enumerate(new):
+            if place >= len(old):
+                table[key].append(value)
+            elif old[place] != value:
+                table[key][place] = value
+        for place in reversed(range(len(new), len(old))):
+            del table[key][place]
+    elif old != new:
+        table[key] = new

@@ -1,0 +1,159 @@
+"""`shardkv restore` for clusters of real processes. `shardkv.tools.backup` has the parts.
+
+While a restore is unfinished, the controllers know the backup and the floor. So the next attempt goes on with the same ones,
+from any copy of the files, and no group joins meanwhile. `cluster.toml` names them, too: for `up`, which must know before
+the controllers run, and for clusters below level 6.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from random import SystemRandom
+
+import trio
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.ctrler.api import overview
+from shardkv.ctrler.upgrade import GROUP_S, with_each
+from shardkv.errors import Refused
+from shardkv.peer.replica import wall_ms
+from shardkv.places import SECRET_FILE
+from shardkv.protocol import Code, Method
+from shardkv.raftlog import features
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
+from shardkv.tools.backup.file import Progress, quiet
+from shardkv.tools.backup.floor import floor_for, number_for
+from shardkv.tools.backup.restore import Groups, Installer, announce, first_config, publish
+from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.backup.spool import Spool
+from shardkv.tools.backup.take import DEADLINE_S
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.settings import Manifest, write_manifest
+from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.old_keys import RESTORE, outside_controller
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+
+NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
+
+
+class Restore:
+    """The keys of a backup, as the `source` of a `Layout`. `manifest` is that of the cluster, if it exists. With
+    `tokens`, the cluster gets those of the backup. Raises `Refused` and `WrongCall`."""
+
+    def __init__(
+        self,
+        keys: Spool,
+        manifest: Manifest | None,
+        *,
+        above: int = 0,
+        tokens: bool = False,
+        deadline_s: float = DEADLINE_S,
+        progress: Progress = quiet,
+    ) -> None:
+        totals = keys.totals
+        self._keys, self._above, self._progress = keys, above, progress
+        self.shards = keys.shards
+        self.resume("" if manifest is None else manifest.source)
+        self.grants = totals.header.tokens if tokens else ()
+        """After `fill`, without those whose name the cluster had for another token."""
+        self._deadline_s = deadline_s
+
+    def resume(self, source: str) -> None:
+        """Take the floor of the restore that has begun under this name, if it is of the same backup. Otherwise a new one."""
+        totals, above = self._keys.totals, self._above
+        name = f"{RESTORE}{totals.digest.hex()}:"
+        begun = source.removeprefix(name) if source.startswith(name) else ""
+        self.floor = int(begun) if begun.isdecimal() else floor_for(totals.header.num, totals.changes, wall_ms(), above)
+        if self.floor < above:
+            raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
+        self.hash = f"{name}{self.floor}"
+
+    def check(self) -> None:
+        """See `Source`. The spool has done that."""
+
+    async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
+        """`restore.announce`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""
+        if level < features.DUE_WORK:
+            return groups
+        with trio.move_on_after(self._deadline_s):
+            return await announce(outside_controller(rpc, manifest), self.hash, groups)
+        raise ClusterError(f"the controllers have not taken note of the restore in {self._deadline_s:g} s")
+
+    async def fill(
+        self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
+    ) -> None:
+        """See `Source`. Raises `Unavailable` and `Refused`."""
+        _need_level(level)
+        groups = await self.announce(rpc, manifest, groups, level)
+        config = first_config(self.shards, groups, number_for(self.floor))
+        routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=self._deadline_s)
+        if 0 < (routing.next or routing.current).num < config.num:
+            raise WrongCall(NOT_NEW)
+        if unfinished := routing.current.num < config.num:
+            targets = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in groups.items()}
+            source = ShardSource(self._keys, self.floor, lambda size: self._progress("writing", size))
+            await Installer(config, level, self._deadline_s).install_all(source, targets)
+        controller = outside_controller(rpc, manifest)
+        with trio.move_on_after(self._deadline_s) as waiting:
+            if self.grants and unfinished:  # later they may have been removed
+                await controller.change_tokens(lambda has: has.update({one.name: one for one in self.grants} | has))
+            if self.grants:
+                self.grants = tuple(sorted({*self.grants} & {*await controller.tokens()}))
+            if unfinished:
+                await publish(controller, config, groups, wall_ms, self._keys.totals.header.begun)
+        if waiting.cancelled_caught:
+            raise ClusterError(f"the controllers have not taken the configuration in {self._deadline_s:g} s")
+        if unfinished and level >= features.IDENTITIES:
+            with (
+                trio.move_on_after(GROUP_S),
+                suppress(Refused),
+            ):  # the controllers would do it, but only when they next look
+                await with_each(sorted(groups), lambda gid: controller.identify(gid, GROUP_S))
+
+
+def _need_level(level: int) -> None:
+    if level < features.FLOORS:
+        raise Refused(f"a restore needs level {features.FLOORS}, and the cluster is at {level}: run `shardkv upgrade`")
+
+
+async def restore_served(cluster: LocalCluster, restore: Restore, deadline_s: float = DEADLINE_S) -> None:
+    """Restore into a cluster of `shardkv init`, whose peers run and which no group has joined. Raises `WrongCall`,
+    `Refused`, `Unavailable`."""
+    with cluster.locked(there=True):
+        manifest = cluster.manifest
+        if manifest.secret is None:
+            raise WrongCall(f"{cluster.folder / SECRET_FILE} is missing: restore where `shardkv init` has written it")
+        groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
+        async with network(manifest.cluster, manifest.secret) as rpc:
+            controllers = GroupCaller(rpc, 0, manifest.controllers, rng=SystemRandom())
+            try:
+                level = level_in(await controllers.call(Method.PEER_INFO, [], deadline_s=deadline_s))
+            except Refused as refused:
+                raise Refused(f"{cluster.folder / SECRET_FILE} is not accepted: {refused}") from refused
+            _need_level(level)
+            begun = (await overview(controller_client(rpc, manifest.controllers), deadline_s)).source or manifest.source
+            restore.resume(begun)
+            if begun != restore.hash:
+                await _must_be_new(rpc, manifest, groups, deadline_s)
+                await restore.announce(rpc, manifest, groups, level)
+                write_manifest(cluster.folder, replace(manifest, source=restore.hash))
+            await restore.fill(rpc, manifest, groups, level, cluster.tell)
+        write_manifest(cluster.folder, replace(manifest, source=""))
+
+
+async def _must_be_new(rpc: RpcClient, manifest: Manifest, groups: Groups, deadline_s: float) -> None:
+    routing = await controller_client(rpc, manifest.controllers).routing(deadline_s=deadline_s)
+    if routing.current.num or routing.next is not None:
+        raise WrongCall(NOT_NEW)
+    for gid, addresses in groups.items():
+        body = await GroupCaller(rpc, gid, addresses, rng=SystemRandom()).call(Method.STATUS, [], deadline_s=deadline_s)
+        reply = decode_reply(body, OK_FIELDS[Method.STATUS])
+        if reply.code is not Code.OK:
+            raise Refused(f"group {gid}: {reason_of(reply)}")
+        if len(rows := statuses_of(reply)) != manifest.shards:
+            raise WrongCall(f"group {gid} has {len(rows)} shards, and cluster.toml says {manifest.shards}")
+        if any(row.num for row in rows):
+            raise WrongCall(f"group {gid} has had shards, and a restore is for a new cluster: nothing is overwritten")

@@ -1,0 +1,230 @@
+"""What a peer without a settings file does if its directory is empty. From that alone a new peer and one that has lost its
+disk look the same, so it asks the others, and waits (`shardkv.peer.waiting`) until one of these holds:
+
+* **It founds its group**, if `found` is set, and *every* other member answers that it is empty too, or has only just made
+  its disk. A shard group also needs the word of the controllers that its number is free. A controller must not be called by a
+  group that has had shards, unless `ctrl renew` has chosen its incarnation. Then it is forming, as after `serve --new`.
+* **It heals**, if `heal` is set, and a majority without it has accepted a new incarnation, as for `peer replace`.
+
+Before both it must reach itself at its own address. Or a copy of a peer's options would take its place when it restarts.
+
+**The rule**: nothing here lets a peer vote. That is left to `shardkv.raftlog.membership`. The questions only keep `found`, if
+it was left on, from making a disk that the group would refuse, or an empty group in the place of a lost one. They cannot
+tell lost controllers from new ones while no shard group calls.
+
+Nothing is written before the answer, and then log/ comes first, in one step. So a peer that is killed is empty, and begins
+again, or has a disk.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+
+import trio
+
+from shardkv.ctrler import api
+from shardkv.ctrler.first_change import is_renewed
+from shardkv.errors import KvError
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.members import FIND_S
+from shardkv.peer.raft_replica import create_peer
+from shardkv.peer.replica import Event
+from shardkv.peer.settings import PeerSettings
+from shardkv.peer.status import empty_peer_in
+from shardkv.peer.tokens import ASK_S
+from shardkv.peer.waiting import Waiting
+from shardkv.places import peer_name
+from shardkv.protocol import Method
+from shardkv.raftlog.codec import CodecError, array
+from shardkv.raftlog.membership import decode_disk_ids
+from shardkv.raftlog.net.address import address_text
+from shardkv.raftlog.net.base import CallFailed, RpcClient, TurnedAway
+from shardkv.raftlog.types import NEAR, LogId
+from shardkv.store.directory import make_directory
+from shardkv.store.engine import CannotOpen
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.peer_directory import is_empty
+from shardkv.tools.cluster.procedures.replacement import agreed_disk, with_present_members
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
+
+AGAIN_S = 0.5
+"""The pause between two rounds of questions."""
+HEAL_S = 10.0
+"""How long one try to heal may take."""
+HEARD_S = 2.5 * ASK_S
+"""Within this time, new controllers have heard of every group that runs and has had shards."""
+
+NEW, FORMED, FORMING = "is new", "has data", "has begun to form the group with an earlier disk of this peer"
+HEALS = "it heals as soon as a majority of its group without it agrees"
+FILLED = "files were put into its directory while it waited: start it again when they are complete"
+
+
+class _Wait(Exception):
+    """Why the peer gets no disk now."""
+
+
+async def make_disk(settings: PeerSettings, on_event: Callable[[Event], None], stop: trio.Event) -> bool:
+    """Give an empty peer its disk as soon as it may have one. False if `stop` was set before. Raises `CannotListen`,
+    `OSError` and `StoreError`."""
+    make_directory(settings.directory)
+    if not os.access(settings.directory, os.W_OK):  # now, before the group is asked
+        raise CannotOpen(f"{settings.directory}: this user may not write there")
+
+    async def wait() -> None:
+        made, at = await wait_for_disk(settings, on_event, lambda: is_empty(settings.directory))
+        create_peer(made, None if made.gid else KvMachine(), at, forming=at is None, log_first=True)
+        stopping.cancel()
+
+    async with trio.open_nursery() as nursery:
+        stopping = nursery.cancel_scope
+        nursery.start_soon(wait)
+        await stop.wait()
+        stopping.cancel()
+    return not stop.is_set()
+
+
+async def wait_for_disk(
+    settings: PeerSettings, on_event: Callable[[Event], None], still_empty: Callable[[], bool] = lambda: True
+) -> tuple[PeerSettings, LogId | None]:
+    """Wait until the empty peer may have a disk. Returns the settings for it, and the position up to which it must recover.
+    Without a position it must be forming. Its ports are closed again on return. Raises `CannotListen`."""
+    waiting = Waiting(settings, on_event)
+    async with network(settings.cluster, settings.secret) as rpc, trio.open_nursery() as ports:
+        await waiting.open(ports)
+        while True:
+            try:
+                # Somebody may put the old disk back meanwhile. Then the group must not give it up.
+                if still_empty():
+                    disk = await _decide(rpc, settings, waiting)
+                    if still_empty():
+                        break
+                waiting.because(FILLED, is_empty=False)
+            except (_Wait, ClusterError, CallFailed) as why:
+                waiting.because(str(why))
+            await trio.sleep(AGAIN_S)
+        ports.cancel_scope.cancel()
+    return disk
+
+
+async def _decide(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId | None]:
+    await _require_own_address(rpc, settings, waiting)
+    others = await _ask_others(rpc, settings)
+    if FORMED in others.values():
+        if not settings.heal:
+            raise _Wait("its group exists, so its disk is lost. Put that back, or start it with --heal")
+        return await _heal(rpc, settings, waiting)
+    if not settings.found:
+        raise _Wait("no peer of its group with data answers. Only the first start of a new group needs --found")
+    if FORMING in others.values() and set(others.values()) <= {NEW, FORMING}:
+        raise _Wait("its disk was lost while its group formed. No peer has data: empty the directories of all")
+    if unsure := [f"{peer_name(settings.gid, peer)} {how}" for peer, how in sorted(others.items()) if how != NEW]:
+        raise _Wait(f"it founds its group only if all other peers are new, but {', and '.join(unsure)}")
+    if settings.gid:
+        await _require_free_number(rpc, settings)
+    elif not is_renewed(settings.incarnation):
+        await _require_no_past(waiting)
+    return settings, None
+
+
+async def _require_own_address(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> None:
+    address = address_text(settings.peers[settings.peer])
+    place = f"{address}, which --peers names for peer {settings.peer}"
+    try:
+        reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
+    except CallFailed as failed:
+        raise _Wait(f"it does not reach itself at {place}" + f" ({failed})" * isinstance(failed, TurnedAway)) from None
+    if (empty := empty_peer_in(reply)) is None or empty.nonce != waiting.nonce:
+        raise _Wait(f"another process answers at {place}: give each peer its own --peer")
+
+
+async def _ask_others(rpc: RpcClient, settings: PeerSettings) -> dict[int, str]:
+    """How each other member is, in words."""
+    found: dict[int, str] = {}
+
+    async def ask(peer: int) -> None:
+        address = address_text(settings.peers[peer])
+        try:
+            reply = await rpc.call(address, Method.PEER_DISK_IDS, [], gid=settings.gid, timeout_s=FIND_S)
+            if (empty := empty_peer_in(reply)) is not None:
+                known = {empty.peer}
+            elif (disks := decode_disk_ids(*array(reply, 3)[1:])).formed:
+                found[peer] = FORMED
+                return
+            else:
+                known = set(disks.ids)
+            found[peer] = NEW if known == {peer} else FORMING if len(known) > 1 else f"is not at {address}"
+        except TurnedAway as refusal:
+            found[peer] = f"and this peer refuse each other ({refusal})"
+        except (CallFailed, CodecError):
+            found[peer] = "does not answer"
+
+    async with trio.open_nursery() as nursery:
+        for peer in sorted(settings.peers.keys() - {settings.peer}):
+            nursery.start_soon(ask, peer)
+    return found
+
+
+async def _require_free_number(rpc: RpcClient, settings: PeerSettings) -> None:
+    gid, client = settings.gid, controller_client(rpc, settings.controllers)
+    try:
+        members = (await client.routing(deadline_s=FIND_S)).addresses
+        due, retired = (await api.overview(client, FIND_S)).due, (await api.repairs(client, FIND_S))[1]
+    except KvError:
+        raise _Wait(f"the controllers must say that group {gid} is new, and do not answer") from None
+    if gid in members or gid in retired:
+        raise _Wait(f"group {gid} has had shards, so it is not founded again: see `shardkv status`")
+    if due == "rebuild":
+        raise _Wait(f"the controllers wait for a rebuild, and cannot say that group {gid} is new")
+
+
+async def _require_no_past(waiting: Waiting) -> None:
+    """New controllers with the old incarnations would take an old disk that comes back for one of their own."""
+    if waiting.had_shards is None:
+        waiting.because(f"it listens for {HEARD_S:g} s whether a group has had shards")
+        await trio.sleep(HEARD_S)
+    if (gid := waiting.had_shards) is not None:
+        raise _Wait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
+
+
+async def _heal(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
+    present = await with_present_members(rpc, settings, settings.controllers)
+    if not 0 <= present.incarnation - settings.incarnation < NEAR:  # it could not start from the new disk
+        raise _Wait("its group was not made with these --incarnations")
+    if HEALS not in waiting.why:  # or the log would get two lines for each try
+        waiting.because(HEALS)
+    try:
+        agreed, at = await agreed_disk(rpc, present, settings.controllers, HEAL_S, lambda line: None)
+    except ClusterError as why:
+        raise _Wait(f"{HEALS}. So far {why}") from None
+    return replace(settings, incarnations={**settings.incarnations, settings.peer: agreed.incarnation}), at
+
+
+async def join_first(settings: PeerSettings, on_event: Callable[[Event], None]) -> None:
+    """Beside a running peer of a shard group: if it leads, give the group all shards of a cluster that has never had a
+    configuration. Returns when there is one, or when the group has had shards."""
+    own, addresses = settings.address_of(settings.peer) or "", [address_text(at) for at in settings.peers.values()]
+    from_when, told = float("inf"), ""
+    async with network(settings.cluster, settings.secret) as rpc:
+        client = controller_client(rpc, settings.controllers)
+        while True:
+            await trio.sleep(AGAIN_S)
+            earlier, from_when = from_when, float("inf")
+            with suppress(KvError):
+                if (await client.query(deadline_s=FIND_S)).num:
+                    return
+                from_when = min(earlier, trio.current_time() + HEARD_S)
+            status = await peer_status(rpc, own) if trio.current_time() >= from_when else None
+            if status is None or (status["name"], status["role"]) != (settings.name, "leader"):
+                continue
+            if any(state != "absent" for _, state, *_ in status["shards"]):
+                return
+            try:
+                if status["applied"][0] == status["term"]:  # or it may have shards that it has not applied
+                    await client.init({settings.gid: addresses})
+            except KvError as refusal:
+                if (text := f"its group does not make the first configuration: {refusal}") != told:
+                    told = text
+                    on_event({"event": "trouble", "text": text})

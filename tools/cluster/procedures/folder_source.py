@@ -1,0 +1,120 @@
+"""Fill a new cluster with the keys of a folder that `shardkv.open` has made: `shardkv up --from FOLDER`.
+
+The folder plays the source of a change in which each shard moves to its first group (`shardkv.ctrler.moves`). It has
+the number of the first configuration. When the controllers make that configuration, they find its shards installed.
+So the keys keep their versions, their expiry and the numbers of their changes. For several shards they are sorted in a
+temporary file (`shardkv.tools.backup.sorter`), when they are first wanted. `up` has it on the disk of the new cluster.
+
+**The rule**: all this can be repeated until everything is copied, but only with the same keys. So `cluster.toml` has
+their hash until then."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import cached_property
+from pathlib import Path
+from random import SystemRandom
+
+from shardkv.client.group_caller import GroupCaller
+from shardkv.embedded import is_store, open_folder
+from shardkv.errors import Refused
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.machine.pages import Page, checked_page, read_page
+from shardkv.machine.shards import scope_of
+from shardkv.peer.kvsrv import time_at_start
+from shardkv.peer.replica import wall_ms
+from shardkv.protocol import MAX_PAGE_BYTES, Summary
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.tools.backup.file import HashedPage
+from shardkv.tools.backup.floor import number_for
+from shardkv.tools.backup.restore import Groups, Installer, first_config, publish
+from shardkv.tools.backup.sorter import Sorter
+from shardkv.tools.backup.source import ShardSource
+from shardkv.tools.cluster.files.settings import Manifest
+from shardkv.tools.cluster.old_keys import outside_controller
+
+
+class FolderSource:
+    """The keys of a folder, in the shards of a cluster: `OldShards` for a `ShardSource`."""
+
+    def __init__(self, view: ReadTxn, sorter: Sorter) -> None:
+        """`sorter` is empty, and has as many shards as the cluster."""
+        self.shards = sorter.shards
+        self._view = view
+        self._sorter = sorter
+        machine = KvMachine()
+        record = machine.record(view, 0)
+        self.hash = machine.state_hash(view).hex()
+        if record.time_ms:  # it has had keys that expire, and their time went on while the folder was closed
+            record = record._replace(time_ms=time_at_start(machine, view, wall_ms()))
+        self._record = record
+        self._opened = time.monotonic()
+
+    def _folder_page(self, after: bytes, max_bytes: int) -> Page:
+        return read_page(self._view, scope_of(0, self._record), after, max_bytes, with_sessions=False)
+
+    @cached_property
+    def _sorted(self) -> Sorter:
+        """Checks and counts all rows. A single shard is in order in the folder, so it is not stored. Raises `StoreError`."""
+        sorter, after = self._sorter, b""
+        while entries := self._folder_page(after, MAX_PAGE_BYTES).entries:
+            try:
+                rows, _, after = checked_page(entries, after, 0, 1)
+            except CodecError as error:
+                raise StoreError(f"the folder's keys are damaged: {error}") from error
+            for shard, part in sorter.split(HashedPage(entries, rows, rows.hashes()), 0, 1):
+                if self.shards == 1:
+                    sorter.count(shard, part)
+                else:
+                    sorter.add(shard, 0, part)
+        sorter.merge()
+        return sorter
+
+    def check(self) -> None:
+        """See `Source`. Raises `StoreError`."""
+        self.summary(0)
+
+    async def fill(
+        self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Callable[[str], None]
+    ) -> None:
+        """See `Source`. Waits for groups that do not answer. A restored folder needs a first configuration whose number
+        fits its floor. Raises `StoreError`."""
+        config = first_config(self.shards, groups, number_for(self._record.changes) if self._record.floor else 1)
+        targets = {gid: GroupCaller(rpc, gid, addresses, rng=SystemRandom()) for gid, addresses in groups.items()}
+        await Installer(config, level).install_all(ShardSource(self, None), targets, tell)
+        if self._record.floor:
+            await publish(outside_controller(rpc, manifest), config, groups, wall_ms)
+
+    def summary(self, shard: int) -> Summary:
+        """See `OldShards`."""
+        summary = self._sorted.summary(shard)
+        record, since_ms = self._record, int((time.monotonic() - self._opened) * 1000)
+        return summary._replace(
+            changes=record.changes,
+            removed=record.removed,
+            time_ms=record.time_ms and record.time_ms + since_ms,
+            floor=record.floor,
+        )
+
+    def page(self, shard: int, after: bytes, max_bytes: int) -> Page:
+        """See `OldShards`."""
+        return self._folder_page(after, max_bytes) if self.shards == 1 else self._sorted.page(shard, after, max_bytes)
+
+
+@contextmanager
+def open_source(folder: Path, shards: int, cluster: Path | None = None) -> Iterator[FolderSource]:
+    """Open a folder for a cluster with so many shards. Nobody else can write to it meanwhile. Raises `Refused` if it
+    is no store, `Unavailable` if it is in use, and `StoreError`. The temporary file is in the folder `cluster`, which must
+    exist when keys are read."""
+    if not is_store(folder):
+        raise Refused(f"{folder} is not a folder that shardkv.open has made")
+    engine = open_folder(folder)
+    try:
+        with engine.read() as view, closing(Sorter(shards, folder=cluster)) as sorter:
+            yield FolderSource(view, sorter)
+    finally:
+        engine.close()

@@ -1,0 +1,220 @@
+"""`shardkv ctrl renew`: new, empty controllers in place of those that have lost their majority.
+
+They keep their names, and get greater incarnations. So they refuse the Raft messages of an old controller that comes back.
+
+**The rule**: it can be interrupted anywhere and repeated. It needs no file of a peer, and `cluster.toml` may be old.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from shardkv.ctrler.first_change import renewed_incarnation
+from shardkv.errors import Unavailable
+from shardkv.peer.settings import PeerSettings
+from shardkv.places import MANIFEST_FILE, settings_file
+from shardkv.raftlog.net.base import was_turned_away
+from shardkv.raftlog.types import FIRST_LEVEL, NEAR
+from shardkv.store.directory import has_owner
+from shardkv.store.engine import StoreError
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.peer_directory import aside_place, own_incarnation, refuse_foreign, set_aside
+from shardkv.tools.cluster.files.settings import (
+    MAX_INCARNATION,
+    GroupSpec,
+    Manifest,
+    read_manifest,
+    read_settings,
+    write_manifest,
+    write_peer_settings,
+)
+from shardkv.tools.cluster.files.stored_level import stamped_level
+from shardkv.tools.cluster.local import ASK_AGAIN_S, END_S, USABLE_S, LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.new_files import (
+    certificates_for,
+    first_settings,
+    write_certificates,
+    write_first_file,
+)
+from shardkv.tools.cluster.processes import has_data
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.cluster.remote.present import answering, find_controllers
+
+ASK_S = 3.0
+"""How long the old controllers get to show that they work."""
+MARGIN = 2 * NEAR
+"""No old controller's incarnation is near to a new one's, whatever `peer add` and `peer replace` did on other machines."""
+
+
+def are_lost(cluster: LocalCluster) -> bool:
+    """Whether `shardkv up` runs this cluster, and at most half of its controllers have their data."""
+    manifest = cluster.manifest
+    there = sum(has_data(cluster.folder / name) for name in manifest.names(0))
+    return (
+        manifest.local
+        and manifest.published
+        and (2 * there <= len(manifest.names(0)) or not manifest.groups[0].created)
+    )
+
+
+async def refuse_if_working(manifest: Manifest) -> None:
+    """Raise `WrongCall` if the controllers answer with a configuration."""
+    async with network(manifest.cluster, manifest.token) as rpc:
+        controllers = await find_controllers(rpc, manifest, ASK_S)
+        try:
+            num = (await controller_client(rpc, controllers).query(deadline_s=ASK_S)).num
+        except Unavailable as error:
+            if was_turned_away(error):  # they may work
+                raise
+            return
+    if num:
+        raise WrongCall(
+            f"the controllers work, and have configuration {num}: for one lost disk, use `shardkv peer replace`"
+        )
+
+
+async def renew_controllers(cluster: LocalCluster, addresses: Sequence[str] = ()) -> list[Path]:
+    """Make new controllers, at these `addresses` or at the old ones. In a cluster of `up` they run afterwards. Otherwise the
+    result has the settings files that were changed. Raises `ClusterError` and `SettingsError`."""
+    with cluster.locked(there=True):
+        manifest = cluster.manifest
+        if not manifest.local:
+            return await _renew_files(cluster.folder, manifest, tuple(addresses))
+        if addresses:
+            raise WrongCall("--ctrl is for a cluster of `shardkv init`")
+        await _renew_here(cluster, manifest.with_group(0, _renewed(manifest.groups[0])))
+        return []
+
+
+def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
+    """The group with incarnations above its own and above `known`. They are drawn from a wide range, because the file may be
+    from before another renewal, which has drawn from the same one."""
+    last = max((*old.incarnations, *known))
+    room = (MAX_INCARNATION - last) // 16
+    if room < MARGIN:
+        raise ClusterError(f"the controllers have no greater incarnations than {last}")
+    drawn = (last + MARGIN + secrets.randbelow(room) for _ in old.peers)
+    return replace(old, incarnations=tuple(map(renewed_incarnation, drawn)))
+
+
+def _level_in(directories: Iterable[Path]) -> int:
+    """The highest level that one of these directories shows."""
+    level = FIRST_LEVEL
+    for directory in directories:
+        with suppress(StoreError, OSError):
+            level = max(level, stamped_level(directory))
+    return level
+
+
+async def _renew_here(cluster: LocalCluster, manifest: Manifest) -> None:
+    folder = cluster.folder
+    if not manifest.published:
+        raise ClusterError(f"{folder}: its first `shardkv up` has not finished: run it again")
+    level = _level_in(folder / name for name in manifest.names())
+    _check_directories([cluster.settings(name) for name in manifest.names(0)])
+    await cluster._end(cluster.running(0))
+    for name in manifest.names(0):
+        set_aside(folder / name)
+    write_manifest(folder, manifest.with_group(0, replace(manifest.groups[0], created=False)))
+    cluster._create_data(manifest, 0, level)
+    manifest.write_settings(folder, 0, cluster.routes)
+    write_manifest(folder, manifest.with_group(0, replace(manifest.groups[0], created=True)))
+    await start_controllers(cluster)
+
+
+async def start_controllers(cluster: LocalCluster) -> None:
+    """Start those of a cluster of `up` that do not run, and wait until they have a leader."""
+    report = UpReport()
+    for name in cluster.manifest.names(0):
+        cluster.start_one(name, report)
+    await cluster.leader(0, USABLE_S)
+
+
+def _check_directories(controllers: Sequence[PeerSettings]) -> None:
+    """Raise now if one of them could not be set aside."""
+    for settings in controllers:
+        refuse_foreign(settings)
+        aside_place(settings.directory)
+
+
+async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, ...]) -> list[Path]:
+    """Write the files of the controllers. If they move, also correct those of other peers that are in this folder."""
+    async with network(manifest.cluster, manifest.token) as rpc:
+        living = await answering(rpc, manifest)
+    named = {tuple(status["controllers"]) for status in living}
+    old, manifest = manifest, manifest.with_group(0, _placed(manifest, addresses, named))
+    controllers = [first_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
+    files = [settings_file(folder, name) for gid in manifest.groups if gid for name in manifest.names(gid)]
+    others = [read_settings(file) for file in files if file.exists()]
+    without_file = {name: at for name, at in manifest.addresses(0).items() if not settings_file(folder, name).exists()}
+    certificates = certificates_for(folder, manifest, without_file)
+    await _require_stopped(old, controllers, {at for there in (*named, manifest.controllers) for at in there})
+    _check_directories(controllers)
+    level = max(
+        _level_in(one.directory for one in (*controllers, *others)),
+        *(status["level"] for status in living),
+        *(one.level for one in (*controllers, *others) if one.name not in without_file and not one.added),
+        FIRST_LEVEL,
+    )
+    known = [*old.groups[0].incarnations, *(max(one.incarnation, own_incarnation(one) or 0) for one in controllers)]
+    manifest = manifest.with_group(0, _renewed(manifest.groups[0], known))
+    write_certificates(folder, certificates)
+    changed = []
+    for one in controllers:
+        set_aside(one.directory)
+        changed.append(write_first_file(folder, manifest, 0, one.peer, level))
+    for one in others:
+        if addresses and one.controllers != manifest.controllers:
+            write_peer_settings(folder, replace(one, controllers=manifest.controllers), folder)
+            changed.append(settings_file(folder, one.name))
+    write_manifest(folder, manifest)
+    return changed
+
+
+def _placed(manifest: Manifest, addresses: tuple[str, ...], named: Collection[tuple[str, ...]]) -> GroupSpec:
+    """The controllers at `addresses`, or where they were. `named` has what the living peers say about that."""
+    old = manifest.groups[0]
+    if not addresses:
+        if named and not any(set(old.addresses) <= set(there) for there in named):
+            raise WrongCall(
+                f"{MANIFEST_FILE} has the controllers at {', '.join(old.addresses)}, but the peers know them at "
+                f"{', '.join(min(named))}: say with --ctrl where the new ones will be"
+            )
+        return old
+    if len(set(addresses)) != len(addresses) or len(addresses) not in map(len, (old.addresses, *named)):
+        raise WrongCall(f"--ctrl: give {len(old.addresses)} addresses, one for each of {', '.join(manifest.names(0))}")
+    used = {at for gid, group in manifest.groups.items() if gid and group.active for at in group.addresses}
+    if taken := used & set(addresses):
+        raise WrongCall(f"--ctrl: {min(taken)} is the address of another peer")
+    if len(addresses) == len(old.addresses):
+        return replace(old, addresses=addresses)
+    return GroupSpec(addresses, old.incarnations[:1] * len(addresses))
+
+
+async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], addresses: Collection[str]) -> None:
+    """Raise `WrongCall` if a controller uses one of these directories, or answers at one of these or of the old addresses."""
+    asked, until = {at: at for at in (*manifest.controllers, *addresses)}, trio.current_time() + END_S
+    async with network(manifest.cluster, manifest.token) as rpc:
+        while True:
+            running = [one.name for one in here if has_owner(one.directory / "state", strict=True)]
+            running += [status["name"] for status in (await peer_statuses(rpc, asked)).values() if not status["gid"]]
+            if not running:
+                return
+            if trio.current_time() >= until:  # one that was told to stop takes a moment
+                raise WrongCall(f"{running[0]} still runs: stop all old controllers first (`shardkv peer stop NAME`)")
+            await trio.sleep(10 * ASK_AGAIN_S)
+
+
+def switch_off(folder: Path, gids: Collection[int]) -> None:
+    """Note in cluster.toml, if there is one, that these groups are retired. `up` and `status` then leave them out."""
+    manifest = read_manifest(folder)
+    for gid in gids:
+        if manifest is not None and gid in manifest.groups and manifest.groups[gid].active:
+            manifest = manifest.with_group(gid, replace(manifest.groups[gid], active=False))
+            write_manifest(folder, manifest)

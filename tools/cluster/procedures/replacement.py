@@ -1,0 +1,166 @@
+"""`shardkv peer replace`: give a peer a new disk if the old one is lost.
+
+The new disk gets the same name and the same place in the group. The command needs the settings file of the peer,
+however old: the group says who its members are. It does this:
+
+1. Ask the group to accept a new incarnation of the peer (`shardkv.raftlog.membership`). This needs a majority without
+   the peer.
+2. Keep what is left of the old directory (`peer_directory.set_aside`).
+3. Write the members into the peer's settings file. It needs them until it has a log; earlier releases always do.
+4. Create the new directory. The peer will recover its data from the group.
+5. Start the peer, if `shardkv up` runs this cluster.
+
+**The rule**: the command can be interrupted anywhere and repeated. Until it has finished, the peer does not start.
+Each try uses a new incarnation.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from shardkv.errors import Refused
+from shardkv.peer.settings import PeerSettings
+from shardkv.places import peer_name, settings_file
+from shardkv.raftlog.net.address import address_text
+from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.types import NO_MAJORITY, LogId
+from shardkv.store.directory import has_owner
+from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.peer_directory import aside_place, refuse_foreign, set_aside
+from shardkv.tools.cluster.files.settings import (
+    MAX_INCARNATION,
+    Manifest,
+    read_manifest,
+    read_settings,
+    write_manifest,
+    write_peer_settings,
+)
+from shardkv.tools.cluster.local import LocalCluster, UpReport
+from shardkv.tools.cluster.procedures.new_files import with_group
+from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, locate_group, network
+from shardkv.tools.cluster.remote.present import as_told
+
+REPLACE_S = 20.0
+"""How long the group may take to agree."""
+AGAIN_S = 0.2
+
+
+async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLACE_S) -> LogId:
+    """Replace the disk of a peer that does not run. Returns the position up to which the peer must recover.
+
+    For a cluster of `shardkv init`, the folder only needs the settings file of this peer. Raises `ClusterError`,
+    which says why it was not possible, and `SettingsError`.
+    """
+    if not cluster.folder.is_dir():
+        raise WrongCall(f"{cluster.folder}: there is no such folder: name the one with the settings of {name} (--dir)")
+    if read_manifest(cluster.folder) is None:
+        _settings_there(cluster.folder, name)  # a wrong folder is not changed
+    with cluster.locked():
+        manifest = read_manifest(cluster.folder)
+        local = manifest is not None and manifest.local
+        settings = cluster.settings(name) if local else _settings_there(cluster.folder, name)
+        if settings.is_kvsrv:
+            raise ClusterError(f"{name} is a kvsrv: it has no group that could fill a new disk")
+        if manifest is not None and local and not manifest.groups[settings.gid].created:
+            raise ClusterError(f"{name} is not made yet: run `shardkv up`")
+        if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
+            raise WrongCall(f"{name} runs: end it first" + (f" (`shardkv peer kill {name}`)" if local else ""))
+        refuse_foreign(settings)
+        aside_place(settings.directory)  # raises now, before the group is asked
+        if manifest is not None and local:
+            manifest.write_settings(cluster.folder, settings.gid, cluster.routes)  # the same for a mistake in a file
+        listed = cluster.addresses().values() if manifest is not None and manifest.cluster == settings.cluster else ()
+        async with network(settings.cluster, settings.secret) as rpc:
+            settings, at = await agreed_disk(rpc, settings, [*settings.controllers, *listed], limit_s, cluster.tell)
+        _make(cluster, manifest, settings, at)
+        if local:
+            cluster.start_one(name, UpReport())
+            await cluster.process(name).wait_event("listening", limit_s)
+        else:
+            cluster.tell(f"start it: `shardkv serve {cluster.folder / name}.toml`")
+    return at
+
+
+def _settings_there(folder: Path, name: str) -> PeerSettings:
+    """The settings of a peer from its file in this folder."""
+    file = settings_file(folder, name)
+    if not file.exists():
+        raise WrongCall(f"{file}: there is no such file: name the folder with the settings of {name} (--dir)")
+    settings = read_settings(file)
+    if settings.name != name:
+        raise WrongCall(f"{file}: this is the file of {settings.name}")
+    return settings
+
+
+def _next(settings: PeerSettings, tried: int) -> PeerSettings:
+    """The settings with an incarnation of the peer above its present one, and above `tried`."""
+    known = max(settings.incarnation, tried)
+    incarnation = known + 1 + secrets.randbelow(1 << 16)
+    if incarnation > MAX_INCARNATION:
+        raise ClusterError(f"{settings.name} has no greater incarnation than {known}")
+    return replace(settings, incarnations={**settings.incarnations, settings.peer: incarnation})
+
+
+async def with_present_members(rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str]) -> PeerSettings:
+    """The settings with the members that the group has now, if it tells them. `seeds` are addresses of any peers."""
+    listed = {peer: address_text(address) for peer, address in settings.peers.items()}
+    found = await locate_group(rpc, settings.gid, listed.values(), seeds)
+    if found is not None and found.membership.has_removed(settings.peer):
+        raise WrongCall(f"{settings.name} was removed from its group: `shardkv peer add` adds a peer with a new number")
+    if found is None or settings.peer not in found.membership.peers:
+        return settings
+    return with_group(settings, as_told(found, listed, {settings.peer: listed[settings.peer]}))
+
+
+async def agreed_disk(
+    rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str], limit_s: float, tell: Callable[[str], None]
+) -> tuple[PeerSettings, LogId]:
+    """Ask the group until it accepts a new incarnation. Returns the settings with it, and the position up to which
+    the new disk must recover. Raises `ClusterError`."""
+    gid, peer, name, tried = settings.gid, settings.peer, settings.name, 0
+    why = f"group {gid} has no leader that a majority without {name} follows"
+    settings = await with_present_members(rpc, settings, seeds)
+    with trio.move_on_after(limit_s):
+        while True:
+            others = {peer_name(gid, other): address_text(at) for other, at in settings.peers.items() if other != peer}
+            leader = await leader_among(rpc, others)
+            if leader is None:
+                await trio.sleep(AGAIN_S)
+                settings = await with_present_members(rpc, settings, seeds)
+                continue
+            tell(f"{leader} asks its group to accept a new disk of {name}")
+            settings = _next(settings, tried)  # the group may have accepted the last one without our knowledge
+            tried = settings.incarnation
+            try:
+                at = await admit_replacement(rpc, others[leader], gid, peer, settings.incarnations[peer])
+                return settings, LogId(*at)
+            except Refused as refused:
+                why = str(refused)
+                if NO_MAJORITY in why:
+                    break
+            except CallFailed as failed:
+                why = str(failed)
+            await trio.sleep(AGAIN_S)
+    raise ClusterError(f"{name} was not replaced: {why}")
+
+
+def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettings, at: LogId) -> None:
+    from shardkv.ctrler.service import create_controller
+    from shardkv.peer.raft_replica import create_peer
+
+    folder, gid = cluster.folder, settings.gid
+    set_aside(settings.directory)
+    if manifest is not None and manifest.local:
+        for peer, incarnation in settings.incarnations.items():
+            manifest = manifest.with_group(gid, manifest.groups[gid].with_incarnation(peer, incarnation))
+        write_manifest(folder, manifest)
+        manifest.write_settings(folder, gid, cluster.routes)
+    else:
+        write_peer_settings(folder, settings, folder)
+    (create_peer if gid else create_controller)(settings, recover_to=at)
+    cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")

@@ -1,0 +1,133 @@
+"""The last step of a rolling upgrade: raise the level of a running cluster (`shardkv upgrade`).
+
+This module makes sure that every member offers the level. The controllers do the rest (`shardkv.ctrler.upgrade`).
+
+**The rule**: it keeps nothing of its own, so it can be killed and run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade
+from shardkv.errors import Maybe, Refused
+from shardkv.peer.first_format import old_data_elsewhere
+from shardkv.places import settings_file
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.store.engine import FormatMismatch
+from shardkv.tools.cluster.files.settings import Manifest, read_settings
+from shardkv.tools.cluster.files.stored_level import committed_level
+from shardkv.tools.cluster.processes import has_data
+from shardkv.tools.cluster.remote.peer_calls import (
+    PeerRow,
+    cluster_status,
+    controller_client,
+    group_levels,
+    network,
+    running,
+)
+
+LEARN_S = 5.0
+"""How long to wait until the followers know the new level, too."""
+
+
+class Upgraded(NamedTuple):
+    """The cluster's level, and whether a group had a lower one before."""
+
+    level: int
+    raised: bool
+
+
+class NotUpgraded(Exception):
+    """The upgrade is not finished. The text is one line, and says what to do."""
+
+
+async def raise_level(
+    cluster: bytes, token: Token | None, seeds: Sequence[str], tell: Callable[[str], None]
+) -> Upgraded:
+    """Raise the cluster whose peers listen at `seeds` to the level of this program. Its members are the controllers and
+    the groups of the configuration. Raises `NotUpgraded`, `Refused` if the controllers do not begin, and
+    `Unavailable` if they do not answer."""
+    rows = await cluster_status(cluster, token, seeds)
+    levels = group_levels(rows)
+    if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
+        raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
+    controllers = [row["address"] for row in rows if row["gid"] == 0]
+    if all(levels.get(row["gid"], 0) >= LEVEL for row in rows):
+        async with network(cluster, token) as rpc:
+            if not (await overview(controller_client(rpc, controllers))).nameless:
+                return Upgraded(levels[0], raised=False)
+    if obstacles := _obstacles(rows):
+        raise NotUpgraded(f"level {LEVEL} needs every peer: {obstacles}. Nothing was changed")
+    tell(f"all {len(rows)} peers offer level {LEVEL}: raising it")
+    async with network(cluster, token) as rpc:
+        try:
+            await upgrade(controller_client(rpc, controllers), LEVEL)
+        except Maybe:
+            waits = "It waits while the configuration changes (`shardkv ctrl status`)"
+            raise NotUpgraded(f"no end after {CHANGE_DEADLINE_S:g} s. {waits}; run this again") from None
+        except Refused as refused:
+            if group_levels(await cluster_status(cluster, token, seeds)).get(0, LEVEL) < LEVEL:
+                raise Refused(f"{refused}. Nothing was changed") from refused
+            raise NotUpgraded(f"not finished: {refused}") from refused
+    with trio.move_on_after(LEARN_S):
+        while any(row["level"] < LEVEL for row in running(await cluster_status(cluster, token, seeds))):
+            await trio.sleep(0.05)
+    return Upgraded(LEVEL, raised=True)
+
+
+def _obstacles(rows: Sequence[PeerRow]) -> str:
+    """The peers that are not known to offer the level, and why; "" if there are none."""
+    names: dict[str, list[str]] = {}
+    for row in rows:
+        if row["denied"]:
+            names.setdefault(f"no access ({row['denied']}) to", []).append(row["name"])
+        elif "role" not in row:
+            names.setdefault("no answer from", []).append(row["name"])
+        elif row["level_max"] < LEVEL:
+            names.setdefault(f"version {row['version']} still runs on", []).append(row["name"])
+    return "; ".join(f"{why} {', '.join(peers)}" for why, peers in names.items())
+
+
+class StoredLevel(NamedTuple):
+    """The level that the files in a folder show for all groups of a cluster."""
+
+    level: int
+    by_settings: tuple[int, ...]
+    """The groups for which no data shows it. Their settings only say with which level they were meant to begin."""
+
+
+def stored_level(folder: Path, manifest: Manifest) -> StoredLevel:
+    """Read the level without asking a peer. Raises `StoreError` and `SettingsError`."""
+    groups = {
+        gid: [_level_of_peer(folder, manifest.cluster, name) for name in manifest.names(gid)]
+        for gid, group in manifest.groups.items()
+        if group.active
+    }
+    level = min(max(peer.level for peer in peers) for peers in groups.values())
+    shown = {gid for gid, peers in groups.items() for peer in peers if peer.from_data and peer.level >= level}
+    return StoredLevel(level, tuple(sorted(groups.keys() - shown)))
+
+
+class _PeerLevel(NamedTuple):
+    level: int
+    from_data: bool
+
+
+def _level_of_peer(folder: Path, cluster: bytes, name: str) -> _PeerLevel:
+    """By the peer's own data, where its settings say or else in `folder`. Without any, by its settings."""
+    file, directories, level = settings_file(folder, name), [folder / name], FIRST_LEVEL
+    if file.exists():
+        settings = read_settings(file)
+        if old := old_data_elsewhere(file, name, settings.directory):
+            raise FormatMismatch(old)
+        directories, level = [settings.directory, *directories], settings.level
+    for directory in filter(has_data, directories):
+        if (committed := committed_level(directory, cluster, name)) is not None:
+            return _PeerLevel(committed, from_data=True)
+    return _PeerLevel(level, from_data=False)

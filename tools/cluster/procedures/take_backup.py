@@ -1,0 +1,79 @@
+"""`shardkv backup` for a cluster of real processes. It loads little: with few keys, loading takes most of the time."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from random import SystemRandom
+
+from shardkv.client.api import make_client
+from shardkv.client.group_caller import GroupCaller
+from shardkv.client.router import Routing
+from shardkv.config import NOBODY
+from shardkv.errors import Refused
+from shardkv.protocol import Code, Method
+from shardkv.raftlog.net.access import Token
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.replies import code_in, controllers_in
+from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
+from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.common.failure import USAGE, fail
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+async def back_up(
+    cluster: bytes,
+    token: Token | None,
+    controllers: Sequence[str],
+    file: Path,
+    deadline_s: float = DEADLINE_S,
+    progress: Progress = quiet,
+    without: Collection[int] = (),
+) -> Totals:
+    """Write a running cluster to the new `file`, `without` the shards of some groups. Raises `Unavailable`, `Refused`,
+    `Failure`, and as `NewBackup`; then there is no file."""
+    with NewBackup(file) as new:
+        async with network(cluster, token) as rpc:
+            header = await _header(rpc, controllers, deadline_s, without)
+            router = make_client(rpc, controllers, SystemRandom())._router
+            backup = ClusterBackup(router, _wall_ms, deadline_s=deadline_s, progress=progress)
+            digest = await backup.write(new.stream, header)
+        return new.finish(digest, progress)
+
+
+async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float, without: Collection[int]) -> Header:
+    began_ms, client = _wall_ms(), controller_client(rpc, controllers)
+    routing = await client.routing(deadline_s=deadline_s)
+    config = routing.next or routing.current
+    if not routing.current.groups:
+        raise Refused("there is no backup, because no group serves the shards: `shardkv status` says what comes next")
+    if strangers := set(without) - routing.addresses.keys():
+        fail(f"--without {min(strangers)}: no such group is a member", USAGE)
+    missing = await _left_out(rpc, routing, set(without), deadline_s)
+    if len(missing) == len(config.shards):
+        fail("--without: no shard is left to back up", USAGE)
+    tokens = await client.tokens(deadline_s=deadline_s)
+    info = await client._group.call(Method.PEER_INFO, [], deadline_s=deadline_s)
+    groups = config.groups or routing.current.groups
+    shape = len(controllers_in(info)), len(groups), max(map(len, groups.values()))
+    return Header(bytes.fromhex(info[1]["cluster"]), len(config.shards), config.num, began_ms, shape, tokens, missing)
+
+
+async def _left_out(rpc: RpcClient, routing: Routing, without: set[int], deadline_s: float) -> frozenset[int]:
+    """The shards of these groups. One that moves from or to such a group is saved if its other group serves it."""
+    others = {gid: GroupCaller(rpc, gid, at, rng=SystemRandom()) for gid, at in routing.addresses.items()}
+    missing = set()
+    for shard in range(len(routing.current.shards)):
+        owners = {routing.owner(shard, ahead=False), routing.owner(shard, ahead=True)}
+        if owners & without:
+            missing.add(shard)
+            for gid in owners - without - {NOBODY}:
+                reply = await others[gid].call(Method.SCAN, [shard, b"", b"\0", 1, 1], deadline_s=deadline_s)
+                if code_in(reply) is Code.OK:
+                    missing.remove(shard)
+    return frozenset(missing)

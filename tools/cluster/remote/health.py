@@ -1,0 +1,216 @@
+"""What the answers of a cluster's peers mean: who is not doing its part, and how many more failures a group survives.
+
+Nothing here asks anybody; `shardkv.tools.cluster.remote.survey` does. Peers of earlier releases tell less, so
+each rule also works
+from the keys that all releases have.
+
+**The rule**: a voter counts only if it answers, follows the group's leader, and is nearly caught up.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from shardkv.client.router import Routing
+from shardkv.peer.status import PATIENCE_S, UNHEARD_S, Follower, Member, Problem, failures_survived
+from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, running, state_word
+from shardkv.tools.cluster.remote.unfinished import Step
+
+STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS})
+"""With these a peer still votes, and stores what its leader sends."""
+ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY})
+"""The peer has not told its status. Each is also a `state` of its row."""
+NOT_REMOVED = (
+    "the newest log does not have it as a member, but no peer knows that its removal is committed: keep its files"
+)
+"""Until then the removal may be truncated, and the peer may even lead."""
+
+
+@dataclass(frozen=True)
+class GroupHealth:
+    """How a group is."""
+
+    gid: int
+    rows: Sequence[PeerRow]
+    """Its members, and the peers that are known but whose removal is committed. Those have the state `removed`."""
+    voters: frozenset[int]
+    """As the newest log has them. Raft goes by that, committed or not."""
+    learners: frozenset[int]
+    leader: AnsweredRow | None
+    """None if the group cannot serve: nobody leads, or no majority answers."""
+    problems: dict[int, dict[Problem, str]]
+    """By peer, each with its words for people. These are "" if the peer's row says it all."""
+
+    @property
+    def members(self) -> list[PeerRow]:
+        """The rows of the voters and learners, and of a peer whose removal is not committed."""
+        return [row for row in self.rows if row["state"] != "removed"]
+
+    @property
+    def refused(self) -> int:
+        """How many members could not be asked, because a handshake was refused. They may work all the same."""
+        return sum(state_word(row) == "refused" for row in self.members)
+
+    @property
+    def working(self) -> frozenset[int]:
+        """The voters that count."""
+        return frozenset(peer for peer in self.voters if self.problems[peer].keys() <= STILL_COUNTS)
+
+    @property
+    def is_down(self) -> bool:
+        """Whether no majority answers, and not because of a refusal."""
+        return not self.refused and not _is_majority(running(self.rows), self.voters)
+
+    def survives(self, *, stopped: int | None = None, removed: int | None = None) -> int:
+        """How many more voters may fail before the group has no working majority; below 0 if it has none. With `stopped`
+        or `removed`: the same after that peer has stopped, or has left the group."""
+        return failures_survived(len(self.voters - {removed}), len(self.working - {stopped, removed}))
+
+    def may_settle(self) -> bool:
+        """Whether something is wrong that a moment may put right, such as an election."""
+        if self.leader is None and _is_majority(running(self.rows), self.voters):
+            return True
+        return any(found.keys() - ABSENT for found in self.problems.values())
+
+
+def members_told(rows: Iterable[PeerRow]) -> list[Member] | None:
+    """A group's members, as its leader knows them, or else the peer with the most recent log. None if no peer tells them.
+    (A leader of an earlier release does not, but its group cannot change its members either.) The last change may not be
+    committed."""
+    telling = [row for row in running(rows) if row.get("members")]
+    best = max(telling, key=lambda row: (row["last"][0], row["role"] == "leader", row["last"][1]), default=None)
+    return None if best is None else [Member(*member[:3]) for member in best["members"]]
+
+
+def _is_majority(rows: Iterable[AnsweredRow], voters: frozenset[int]) -> bool:
+    return failures_survived(len(voters), sum(row["peer"] in voters for row in rows)) >= 0
+
+
+def judge_group(gid: int, rows: Sequence[PeerRow], goal: int | None = None) -> GroupHealth:
+    """`rows` must have each member that `members_told` names. A peer is behind if it has not applied the index `goal`; by
+    default that is the leader's commit index."""
+    members = [row for row in rows if row["state"] != "removed"]
+    told = members_told(rows) or [Member(row["peer"], True, None) for row in members]
+    voters = frozenset(member.peer for member in told if member.votes) & {row["peer"] for row in members}
+    learners = frozenset(member.peer for member in told if not member.votes)
+    answering = running(members)
+    leader = max((row for row in answering if row["role"] == "leader"), key=lambda row: row["term"], default=None)
+    if not _is_majority(answering, voters):
+        leader = None
+    problems = {row["peer"]: {Problem(row["state"]): ""} for row in members if row["state"] != "running"}
+    for row in answering:
+        found = problems[row["peer"]] = dict(_own_problems(row, answering, len(voters)))
+        if leader is not None and found.keys() <= STILL_COUNTS:
+            found.update(_as_follower(row, leader, leader["commit"] if goal is None else goal))
+    for peer in problems.keys() - voters - learners:  # no leader with the newest log sends it anything
+        problems[peer][min(problems[peer].keys() & ABSENT, default=Problem.CUT_OFF)] = NOT_REMOVED
+    return GroupHealth(gid, rows, voters, learners, leader, problems)
+
+
+def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -> Iterator[tuple[Problem, str]]:
+    """What is wrong with a peer, whoever leads."""
+    if any(other["level"] > row["level_max"] for other in group):
+        yield Problem.TOO_OLD, "its group refuses it: restart it with a newer version"
+    hashes = Counter(other["state_hash"] for other in group if other["applied"] == row["applied"])
+    if row["mode"] != "voter" or row.get("needs_snapshot"):
+        yield Problem.RECOVERING, ""
+    elif str(row["peer"]) in row.get("diverged", ()):
+        yield Problem.DIVERGED, ""
+    elif any(2 * count > voters for other, count in hashes.items() if other != row["state_hash"]):
+        yield Problem.DIVERGED, "its state differs from the majority's at {}:{}".format(*row["applied"])
+    elif row["health"] != "ok":
+        yield Problem.UNHEALTHY, ""
+    if (unheard_s := row.get("controllers_unheard_s", 0)) >= UNHEARD_S:
+        yield (
+            Problem.NO_CONTROLLERS,
+            f"has not heard the controllers for {unheard_s:.0f} s: removed tokens may work here",
+        )
+
+
+def _as_follower(row: AnsweredRow, leader: AnsweredRow, goal: int) -> Iterator[tuple[Problem, str]]:
+    """What is wrong between a peer and its leader. Each of the two may be the only one that knows."""
+    seen = {one.peer: one.problem for one in (Follower(*told[:3]) for told in leader.get("followers", ()))}
+    problem = seen.get(row["peer"])
+    word = "refused" if "refusal" in row or "refusal" in leader else "cut off"
+    if (row["term"], row["leader"]) != (leader["term"], leader["peer"]):
+        yield Problem.CUT_OFF, f"{word}: it does not hear its leader {leader['name']}"
+    elif problem == Problem.CUT_OFF:
+        yield Problem.CUT_OFF, f"{word}: its leader {leader['name']} does not hear it"
+    elif problem == Problem.RECOVERING:
+        yield Problem.RECOVERING, f"its leader {leader['name']} does not count it yet"
+    elif problem == Problem.BEHIND or row["applied"][1] < goal:
+        lag = max(1, leader["commit"] - row["applied"][1])
+        yield Problem.BEHIND, f"behind for more than {PATIENCE_S:g} s; entries that it has not applied: {lag}"
+
+
+# --- shards ----------------------------------------------------------------------------------------------------------
+
+
+def unserved_shards(routing: Routing, groups: dict[int, GroupHealth]) -> dict[int, int]:
+    """The shards that nobody serves, each with its owner. While a change runs, the next owner may serve a shard.
+
+    A new cluster has no shards until its first group joins. But if a group has some then, the controllers have lost the
+    configuration, and no client finds them. Their owner is that group."""
+    served = {
+        (shard, gid)
+        for gid, group in groups.items()
+        if gid and group.leader is not None
+        for shard, state, *_ in group.leader["shards"]
+        if state == "serving"
+    }
+    if routing.current.num == 0 and routing.next is None:
+        return dict(sorted(served))
+    return {
+        shard: gid or routing.owner(shard, ahead=True)
+        for shard, gid in enumerate(routing.current.shards)
+        if not {(shard, gid), (shard, routing.owner(shard, ahead=True))} & served
+    }
+
+
+@dataclass(frozen=True)
+class Health:
+    """How a cluster is."""
+
+    groups: dict[int, GroupHealth]
+    routing: Routing | None
+    """None if the controllers have not told it. Then the shards were not checked."""
+    unserved: dict[int, int]
+    """See `unserved_shards`."""
+    unused: frozenset[int] = frozenset()
+    """Groups that only a file names: they are not in the configuration, and nobody expects them to run."""
+    steps: Sequence[Step] = ()
+    """What is unfinished."""
+    empty: dict[str, str] = field(default_factory=dict)
+    """Why each peer without a disk waits, by its name."""
+    unreadable: dict[int, str] = field(default_factory=dict)
+    """Those of the `unserved` shards that a group serves, but that a client cannot read; with its error."""
+
+    @property
+    def rows(self) -> list[PeerRow]:
+        """Of all groups, in order."""
+        return [row for group in self.groups.values() for row in group.rows]
+
+    @property
+    def used(self) -> list[GroupHealth]:
+        """The groups that should work."""
+        return [group for gid, group in self.groups.items() if gid not in self.unused]
+
+    def is_fine(self) -> bool:
+        """Every shard is served, every peer does its part, and nothing waits for the operator."""
+        works = all(group.leader is not None and not any(group.problems.values()) for group in self.used)
+        return works and self.routing is not None and not (self.unserved or any(step.is_due for step in self.steps))
+
+    def election_s(self) -> float:
+        """How much longer than usual an election may take, by the peers' settings: two of the longest time-outs. That also
+        covers the time in which a restarted peer does not vote."""
+        return 4 * max((row.get("election_timeout_ms", 0) for row in running(self.rows)), default=0) / 1000
+
+    def may_settle(self) -> bool:
+        """See `GroupHealth.may_settle`. A shard may be moving, and a peer that was given up may be about to end."""
+        if any(step.kind == "returned" for step in self.steps):
+            return True
+        asked = [0] if self.routing is None else self.unserved.values()
+        leading = {gid for gid, group in self.groups.items() if group.leader is not None}
+        return not leading.isdisjoint(asked) or any(group.may_settle() for group in self.used)

@@ -1,0 +1,223 @@
+"""What in a cluster waits for its operator, and which commands come next. `status`, `up` and `inspect` all say it from here.
+
+Each of them fills a `Situation` with what it can see: from the peers that answer, from the directory, or from the disks.
+
+**The rule**: the commands can be run as they are, in their order. Only a word in capitals must be replaced. None has `--yes`,
+and none that gives something up comes without its condition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from shlex import quote
+from typing import NamedTuple
+
+from shardkv.places import split_name
+from shardkv.tools.cluster.old_keys import IMPORT, RESTORE
+
+NEW_ADDRESS = "HOST:PORT"
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What is known of a cluster. Groups are named by their numbers, and the controllers are group 0."""
+
+    folder: Path | None = None
+    local: bool = False
+    """Whether `shardkv up` runs it."""
+    source: str = ""
+    """See `Manifest.source`."""
+    has_a_past: bool = False
+    """Whether it has had a configuration, by its file or by the shards of a group."""
+    num: int | None = None
+    """That of the configuration; None if the controllers have not told it."""
+    due: str = ""
+    """See `shardkv.ctrler.first_change`."""
+    members: frozenset[int] = frozenset()
+    """Of the configuration, and of the next one."""
+    left_out: frozenset[int] = frozenset()
+    retired: frozenset[int] = frozenset()
+    """See `shardkv.ctrler.repairs`."""
+    nameless: Sequence[int] = ()
+    """See `shardkv.ctrler.api.Overview`."""
+    groups: frozenset[int] = frozenset()
+    """Those that should run, members or not."""
+    highest: int = 0
+    """The highest number of a group in `cluster.toml`."""
+    leading: frozenset[int] = frozenset()
+    stopped: frozenset[int] = frozenset()
+    """The groups that `shardkv up` would start."""
+    down: frozenset[int] = frozenset()
+    """Those without a majority, perhaps for good."""
+    controllers: Mapping[str, str] = field(default_factory=dict)
+    """Their addresses, by name."""
+    running: frozenset[str] = frozenset()
+    on_disk: Mapping[str, Path] = field(default_factory=dict)
+    """The peers that answer, and those whose directories are at hand."""
+    empty: frozenset[str] = frozenset()
+    """The peers that wait with an empty directory (`shardkv.tools.cluster.procedures.empty_peer`). They have no
+    settings files."""
+    returned: Mapping[str, str] = field(default_factory=dict)
+    """The names of peers that answer though they were given up, by their addresses."""
+    levels: Mapping[int, int] = field(default_factory=dict)
+    """Those of the controllers and the members, as far as they are known."""
+
+
+class Step(NamedTuple):
+    """Something unfinished. `kind` is a word for programs. `text` ends before the `commands`, if there are any. Unless it
+    `is_due`, it is only advice: the trouble may pass, or is told in another way."""
+
+    kind: str
+    text: str
+    commands: Sequence[str] = ()
+    is_due: bool = True
+
+    @property
+    def advice(self) -> str:
+        """The commands, in one line."""
+        return ", then ".join(f"`{command}`" for command in self.commands)
+
+    def __str__(self) -> str:
+        return f"{self.text}: {self.advice}" if self.commands else self.text
+
+
+def unfinished(now: Situation) -> list[Step]:
+    """What is unfinished, in the order in which it should be done. Later steps may show only when these are done."""
+    steps = []
+    if now.returned:
+        peers = ", ".join(sorted(f"{name} at {address}" for address, name in now.returned.items()))
+        text = (
+            f"peers that were given up answer: {peers}. Stop them, and keep them off: what clients write there is lost"
+        )
+        steps.append(Step("returned", text))
+    if (first := _first_keys(now)) is not None:
+        return [*steps, first]
+    if now.stopped:
+        text = f"{_named(now.stopped)}: most peers do not run. Start them"
+        steps.append(Step("stopped", text, [_command(now, "up --detach")], is_due=False))
+    steps += _without_disks(now)
+    if 0 in now.down:
+        return [*steps, _renewal(now)]
+    is_empty = now.num == 0 and not now.members
+    if (is_empty and (now.due or now.has_a_past)) or now.leading & now.members & (now.left_out - now.retired):
+        return [*steps, _rebuild(now)]
+    if lost := now.members & (now.left_out | now.retired | now.down):
+        return [*steps, _recovery(now, lost)]
+    if len(levels := sorted(set(now.levels.values()))) > 1:
+        at = (f"{_named([gid for gid in now.levels if now.levels[gid] == level])} at level {level}" for level in levels)
+        text = f"an upgrade was interrupted, or still runs ({', '.join(at)}). When all peers run, finish it"
+        steps.append(Step("upgrade", text, [_command(now, "upgrade")], is_due=False))
+    elif now.nameless:
+        text = f"{_named(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
+        steps.append(Step("identity", text, [_command(now, "upgrade")], is_due=False))
+    return steps
+
+
+def _without_disks(now: Situation) -> Iterator[Step]:
+    if lost := frozenset(map(gid_in, now.empty)) & now.down - now.retired:
+        text = f"{_named(lost)}: too many peers are empty to heal. If you have their disks, put them back. "
+        have_run = lost <= now.members | ({0} if now.has_a_past else set())
+        text += "Otherwise: " if have_run else "If they have never run, start them with --found. Otherwise do not: "
+        if now.empty.issuperset(now.controllers) and not now.running:
+            text += "if all disks are lost, make a new cluster with `--found group`, and `shardkv restore` a backup"
+        else:
+            text += "see below"
+        if waiting := sorted(lost - now.members):
+            pods = ", ".join(f"`kubectl delete pod -l app=shardkv,group={gid}`" for gid in waiting)
+            text += f". On Kubernetes, a setting reaches waiting pods only if you apply it and then run {pods}"
+        yield Step("empty", text, is_due=False)
+
+
+def _first_keys(now: Situation) -> Step | None:
+    """Once the controllers have a configuration, only the one file of a cluster of `up` can know of more to do."""
+    source = now.source if now.local or now.num == 0 else ""
+    if now.due == "restore" or source.startswith(RESTORE):
+        text = "the restore was interrupted, or still runs. Finish it with the same backup"
+        return Step("restore", text, [_command(now, "restore BACKUP")])
+    if source and not source.startswith(IMPORT):
+        text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
+        return Step("up", text, [_command(now, "up --detach --from FOLDER")])
+    return None
+
+
+def _renewal(now: Situation) -> Step:
+    """A survivor keeps its address. By that, old machines that come back, and clients, find the new controllers."""
+    text = "the controllers have no majority. If their peers can start from their own disks, start them. "
+    if not now.local:
+        how = "`--found group` and the --incarnations that it prints" if now.empty else "`serve --new`"
+        text += f"After `ctrl renew`, start the new ones with {how}. "
+        text += "If peers were exchanged, this cluster.toml may be old: take the newest. " * (not now.running)
+    text += "If most are lost for good, make new ones"
+    if now.local:
+        return Step("renew", text, [_command(now, "ctrl renew")], is_due=False)
+    at_hand = {*now.running, *now.on_disk, *now.empty}
+    kept = [at if name in at_hand else NEW_ADDRESS for name, at in now.controllers.items()]
+    renew = _command(now, " ".join(["ctrl renew", *(f"--ctrl {address}" for address in kept)]))
+    text += f" ({NEW_ADDRESS} is on a new machine)" * (NEW_ADDRESS in kept)
+    return Step("renew", text, [*_stops(now, {0}), renew], is_due=False)
+
+
+def _rebuild(now: Situation) -> Step:
+    text = "the controllers have no configuration, and wait for a rebuild"
+    if now.num:
+        text = f"{_named(now.leading & now.left_out)} came back, but the last rebuild went on without that"
+    lost = sorted(now.down & now.groups - now.retired)
+    text += f". Start {_named(lost)} first, if the peers still have their disks, and leave out --lost" * bool(lost)
+    return Step("rebuild", text, [_command(now, " ".join(["ctrl rebuild", *(f"--lost {gid}" for gid in lost)]))])
+
+
+def _recovery(now: Situation, lost: frozenset[int]) -> Step:
+    waiting = lost & (now.left_out | now.retired)
+    texts = [f"the shards of {_named(waiting)} wait for a recovery"] * bool(waiting)
+    if lost - waiting:
+        texts.append(f"{_named(lost - waiting)}: no majority. If the peers can start from their own disks, start them")
+    survivors = _peers_of(lost, {*now.running, *now.on_disk})
+    sources = [quote(str(now.on_disk.get(name) or (now.folder or Path()) / name)) for name in survivors]
+    if elsewhere := [name for name in survivors if name not in now.on_disk]:
+        what = "the directory" + " (--data)" * bool(now.empty)
+        texts.append(f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended")
+    if lost - {gid_in(name) for name in survivors}:
+        sources.append("SURVIVOR_OR_BACKUP")
+    commands, words = list(_stops(now, lost)), ["recover", *map(str, sorted(lost)), *(f"--from {at}" for at in sources)]
+    texts.append("Recover the shards" if lost == waiting else "If most are lost for good, recover the shards")
+    if not now.members - lost:
+        target, more = _target(now)
+        commands += more
+        words.append(f"--to {target}")
+        how = "--found group" if now.empty else "shardkv serve --new"
+        if not now.local and target not in now.leading:
+            when = "Between `group add` and `recover`" if more else "Before `recover`"
+            texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
+    return Step("recover", ". ".join(texts), [*commands, _command(now, " ".join(words))], is_due=bool(waiting))
+
+
+def _target(now: Situation) -> tuple[int, list[str]]:
+    """The group that takes the shards if no member is left, and the command that makes it."""
+    if spare := now.groups - now.members - now.retired - {0}:
+        return min(spare & now.leading or spare), []
+    gid = max(now.highest, *now.groups, *now.members, *now.retired) + 1
+    return gid, [] if now.local else [_command(now, f"group add {gid} --address {','.join([NEW_ADDRESS] * 3)}")]
+
+
+def _stops(now: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
+    return (_command(now, f"peer stop {name}") for name in _peers_of(gids, set(now.running)))
+
+
+def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
+    return sorted(name for name in names if gid_in(name) in gids)
+
+
+def gid_in(name: str) -> int:
+    """The group of the peer with this name. -1 if it is no such name."""
+    return (split_name(name) or (-1,))[0]
+
+
+def _command(now: Situation, words: str) -> str:
+    return f"shardkv {words}" + ("" if now.folder is None else f" --dir {quote(str(now.folder))}")
+
+
+def _named(gids: frozenset[int] | Sequence[int]) -> str:
+    names = [f"group {gid}" if gid else "the controllers" for gid in sorted(gids)]
+    return " and ".join(names)

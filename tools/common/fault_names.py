@@ -1,0 +1,35 @@
+"""The names of faults. A name means the same in both simulators and in `shardkv chaos`: see `docs/faults.md`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from shardkv.tools.common.cuts import CUTS
+
+SAME = (
+    ("crash", "lost-writes"),
+    ("loss", "lossy-links"),
+    ("slow", "slow-links"),
+    ("slow-disk", "disk-slow"),
+    ("disk-error", "disk-errors"),
+    ("snapshot", "leave-behind"),
+    *((cut, f"partition-{cut}") for cut in CUTS),
+)
+"""The name of a fault, and the other one that it also has."""
+
+
+def name_in(name: str, known: Collection[str]) -> str:
+    """The one of `known` that stands for the same fault. If there is none, `name` itself."""
+    return next((other for same in SAME if name in same for other in same if other in known), name)
+
+
+def kinds_in(kinds: Iterable[str], known: Collection[str]) -> tuple[str, ...]:
+    """The faults that a user has named, by their names in `known`. As in `chaos`, "partition" stands for all cuts. Raises
+    `ValueError`."""
+    found: list[str] = []
+    for kind in [kinds] if isinstance(kinds, str) else kinds:
+        found += CUTS if kind == "partition" else [name_in(kind, known)]
+    if unknown := [kind for kind in found if kind not in known]:
+        names = (name_in(name, [same[0] for same in SAME]) for name in known)
+        raise ValueError(f"there is no fault {unknown[0]!r}; there are {', '.join(names)}")
+    return tuple(found)

@@ -1,0 +1,392 @@
+"""`shardkv demo`: the scenario TestRaftPeerDown5D with real processes. A group of controllers loses a peer,
+continues, and gets the peer back from its own disk.
+
+The scenario: 60 puts and 60 gets; `kill -9` of a controller; group 2 joins; 60 gets; group 1 leaves; a query. Each
+put has its own key, and the calls come one after another.
+
+Then the killed peer starts again. It has recovered only if all this is true:
+
+* Before it opens a port, it reports the same last position, term and configuration that `inspect info` found in the
+  dead directory.
+* It has the same state hash as its peers at the same position.
+* Another controller is killed, so that a majority needs the restarted peer. A query and a change still succeed.
+
+What it has recovered is read from its directory while it is dead: the snapshot in state/, and the entries after it that
+log/ knows to be committed.
+
+At the end, `inspect verify` checks every directory. No peer may have ended except by a kill, or have repaired its
+disk. If the controllers use a kvsrv, there is only one server. It is killed and started again a second later, and the
+join waits for it.
+
+**Two clocks** run until the reply to the query. One starts with the test, when there are no directories and no
+processes, like the clocks of the labs. The other one starts when each group has a leader and there is a first
+configuration.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import trio
+
+import shardkv
+from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import leaves
+from shardkv.places import peer_directories
+from shardkv.raftlog.net.base import RpcClient
+from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.inspect.ask.reader import peer_info
+from shardkv.tools.inspect.judge.timeline import Event, events, place_crash
+from shardkv.tools.inspect.judge.verdict import findings, judge
+from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
+from shardkv.user_files import write_private
+
+KEYS = 60
+QUERY_LIMIT_S = 2.0
+KVSRV_DOWN_S = 1.0
+
+Tell = Callable[[str], None]
+
+
+class DemoFailed(Exception):
+    """The scenario failed. The text says why."""
+
+
+@dataclass
+class DemoResult:
+    """The result of one run. The fields are the keys of `demo --json`; times are in seconds. `seconds` and `rpcs`
+    count from the beginning of the test, `ready_seconds` and `ready_rpcs` without the set-up.
+
+    The killed peer had configuration `recovered_config` on its disk: from its snapshot at `snapshot_index`, plus
+    `replayed_entries` of its log. They are None if the run did not get so far; the last two also for a kvsrv.
+    """
+
+    passed: bool = False
+    peers: int = 0
+    store: str = ""
+    down: str = ""
+    lease_reads: bool = False
+    seconds: float = 0.0
+    rpcs: int = 0
+    ready_seconds: float = 0.0
+    ready_rpcs: int = 0
+    ops: int = 0
+    query_seconds: float = 0.0
+    recovered: bool = False
+    recovered_config: int | None = None
+    snapshot_index: int | None = None
+    replayed_entries: int | None = None
+    startup_seconds: float = 0.0
+    recovery_seconds: float = 0.0
+    total_seconds: float = 0.0
+    killed: str = ""
+    findings: list[str] = field(default_factory=list)
+    error: str = ""
+
+    def recovery(self) -> str:
+        """What the killed peer has recovered, in words."""
+        what = f"{self.killed} recovered configuration {self.recovered_config} from its own disk"
+        if self.snapshot_index is None:
+            return what
+        empty = "" if self.snapshot_index else " (empty)"
+        entries = f"{self.replayed_entries} {'entry' if self.replayed_entries == 1 else 'entries'}"
+        return f"{what}: snapshot at index {self.snapshot_index}{empty}, plus {entries}"
+
+
+@dataclass
+class DemoRun:
+    """The cluster and the clients of a run."""
+
+    cluster: LocalCluster
+    kv: shardkv.Client
+    ctl: ControllerClient
+    rpc: RpcClient
+    tell: Tell
+    outcome: DemoResult
+    begun: float = 0.0
+    """When the test began, on the monotonic clock."""
+
+    async def counted(self) -> dict[str, int]:
+        """How many requests each running peer has sent. This question itself is not counted."""
+        statuses = await peer_statuses(self.rpc, self.cluster.addresses())
+        return {name: status["requests_sent"] for name, status in statuses.items() if status}
+
+
+@asynccontextmanager
+async def stage(folder: Path, layout: Layout, tell: Tell, outcome: DemoResult) -> AsyncIterator[DemoRun]:
+    """A new cluster with clients. All its processes are ended afterwards, whatever happens."""
+    begun = time.monotonic()
+    cluster = LocalCluster(folder, lambda line: None)
+    try:
+        await cluster.up(layout)
+        outcome.startup_seconds = time.monotonic() - begun
+        controllers = list(cluster.addresses(0).values())
+        admin = network(cluster.manifest.cluster, cluster.manifest.token)
+        calls = network(cluster.manifest.cluster, cluster.manifest.token)
+        async with admin as rpc, calls as control_rpc, shardkv.connect(controllers, deadline_s=30.0) as kv:
+            yield DemoRun(cluster, kv, controller_client(control_rpc, controllers), rpc, tell, outcome, begun)
+    finally:
+        with trio.CancelScope(shield=True):
+            await cluster.kill_all()
+        outcome.findings += cluster.deaths()
+
+
+def value_of(number: int) -> bytes:
+    """A value of 20 bytes, as in the original test."""
+    return f"value-{number:014}".encode()
+
+
+async def check_gets(at: DemoRun) -> None:
+    """Get each key, and check its value and its version."""
+    for number in range(KEYS):
+        found = await at.kv.get(f"k{number}")
+        if found != (value_of(number), 1):
+            raise DemoFailed(f"k{number} is {found}, but must be {value_of(number)!r} with version 1")
+        at.outcome.ops += 1
+
+
+async def run_demo(
+    folder: Path, *, peers: int, store: str, down: str, tell: Tell, lease_reads: bool = False
+) -> DemoResult:
+    """Run the scenario once, in a new directory. Does not raise if the scenario fails; the result says so."""
+    outcome = DemoResult(peers=peers, store=store, down=down, lease_reads=lease_reads)
+    began = time.monotonic()
+    share_token()
+    layout = Layout(ctrl_peers=peers, groups=2, replicas=3, store=store, join=False, lease_reads=lease_reads)
+    try:
+        tell(f"starting {peers} controller peer{'s' * (peers > 1)} ({store}) and groups 1 and 2 of 3 peers each")
+        async with stage(folder, layout, tell, outcome) as at:
+            shards = (await at.ctl.query()).shards
+            if set(shards) != {1}:
+                raise DemoFailed(f"group 1 must own all shards at the beginning: {shards}")
+            tell(f"every group has a leader; group 1 owns all {len(shards)} shards")
+            await (_kvsrv_scenario if store == "kvsrv" else _raft_scenario)(at)
+            outcome.findings += await at.cluster.damage()
+            await at.cluster.down()
+        _verify(folder, outcome, tell)
+        outcome.passed = not outcome.findings and outcome.recovered
+    except* (DemoFailed, Exception) as group:  # noqa: BLE001  # tidy: every error is a part of the result
+        outcome.error = "; ".join(f"{type(e).__name__}: {e}" for e in leaves(group))
+    outcome.total_seconds = time.monotonic() - began
+    return outcome
+
+
+def _directories(folder: Path) -> list[Path]:
+    return peer_directories(folder)
+
+
+def _verify(folder: Path, outcome: DemoResult, tell: Tell) -> None:
+    directories = _directories(folder)
+    found = findings(directories)
+    wrong = [f"{place}: {finding}" for place, told in found.items() for finding in told]
+    outcome.findings += wrong
+    tell(f"inspect verify: {len(directories)} directories, " + ("fine" if not wrong else "FINDINGS"))
+
+
+def write_page(file: Path, folder: Path, told: Sequence[tuple[int, str]], problems: Sequence[str] = ()) -> None:
+    """Write the run as an HTML page: whether it passed, what the peers' directories show, and the steps of the scenario
+    with their times in unix ms. It has passed if there are no `problems`."""
+    verdict = judge([folder])
+    traces = traces_of(verdict)
+    found = events(traces)
+    for time_ms, line in told:
+        found.append(Event(time_ms, "clients", 0, "client", 0, line))
+        if killed := re.match(r"kill -9 ([\w-]+)", line):  # the disks show only the last sign of life
+            text = "is killed by the test (kill -9)"
+            if not place_crash(found, killed[1], time_ms, text):  # a kvsrv keeps no journal
+                found.append(Event(time_ms, killed[1], 0, "crash", 0, text))
+    page = verdict_page(verdict, traces, sorted(found, key=lambda event: event.time_ms))
+    word = "FAILED" if problems else "Passed"
+    page = replace(
+        page, title="A controller goes down and comes back", verdict=word, bad=bool(problems), findings=problems
+    )
+    write_private(file, page.html())
+
+
+# --- the scenario ----------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Ready:
+    """When the cluster was ready, and how many requests the set-up had taken."""
+
+    at_s: float
+    requests: int
+
+    @classmethod
+    async def now(cls, at: DemoRun) -> Ready:
+        """The cluster is ready now."""
+        requests = await _requests(at)
+        return cls(time.monotonic(), requests)
+
+    async def until_now(self, at: DemoRun, lost: int) -> None:
+        """Stop both clocks. `lost` is the number of requests of the killed peer, which cannot be asked any more."""
+        now, outcome = time.monotonic(), at.outcome
+        outcome.seconds, outcome.ready_seconds = now - at.begun, now - self.at_s
+        outcome.rpcs = await _requests(at) + lost
+        outcome.ready_rpcs = outcome.rpcs - self.requests
+
+
+async def _requests(at: DemoRun) -> int:
+    """All requests of the running peers and the clients so far."""
+    return sum((await at.counted()).values()) + at.kv.requests_sent + at.ctl.requests_sent
+
+
+async def spread(at: DemoRun) -> None:
+    """60 puts of new keys, and a get of each."""
+    for number in range(KEYS):
+        if await at.kv.put(f"k{number}", value_of(number), 0) != 1:
+            raise DemoFailed(f"k{number} was not new")
+    await check_gets(at)
+
+
+async def choose(at: DemoRun) -> tuple[str, str]:
+    """The controller to kill, and the one that leads."""
+    leader = await at.cluster.leader(0)
+    followers = [name for name in at.cluster.addresses(0) if name != leader]
+    return (leader if at.outcome.down == "leader" else followers[0]), leader
+
+
+async def join_and_leave(at: DemoRun) -> None:
+    """Group 2 joins, 60 gets, group 1 leaves, a query."""
+    tell, groups = at.tell, at.cluster
+    await at.ctl.join({2: list(groups.addresses(2).values())})
+    config = await at.ctl.query()
+    if 2 not in config.groups:
+        raise DemoFailed("group 2 is not a member after its join")
+    moved = config.shards.count(2)  # group 1 had all
+    if moved != len(config.shards) // 2:
+        raise DemoFailed(f"group 2 owns {moved} of {len(config.shards)} shards after its join")
+    tell(f"group 2 has joined: {moved} shards moved")
+    await check_gets(at)
+    tell(f"{KEYS} gets: every value there, every version 1")
+    await at.ctl.leave([1])
+    began = time.monotonic()
+    config = await at.ctl.query()
+    at.outcome.query_seconds = time.monotonic() - began
+    if 1 in config.groups:
+        raise DemoFailed("group 1 is still a member after it left")
+    if at.outcome.query_seconds > QUERY_LIMIT_S:
+        raise DemoFailed(f"the query took {at.outcome.query_seconds:.1f} s, at most {QUERY_LIMIT_S} s are allowed")
+    tell(f"group 1 has left; the query answered in {at.outcome.query_seconds * 1000:.1f} ms")
+
+
+async def _raft_scenario(at: DemoRun) -> None:
+    outcome, cluster, tell = at.outcome, at.cluster, at.tell
+    victim, leader = await choose(at)
+    ready = await Ready.now(at)
+    await spread(at)
+    tell(f"{KEYS} puts, {KEYS} gets")
+    last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
+    await cluster.kill(victim)
+    outcome.killed = victim
+    tell(f"kill -9 {victim}, " + ("which led the controllers" if victim == leader else "a follower of the controllers"))
+    await join_and_leave(at)
+    await ready.until_now(at, last_count)
+    await _recover(at, victim)
+
+
+async def _recover(at: DemoRun, victim: str) -> None:
+    """Start the killed peer again. It must recover from its own disk, and is needed at once."""
+    cluster, tell = at.cluster, at.tell
+    dead = await trio.to_thread.run_sync(peer_info, cluster.folder / victim)
+    began = time.monotonic()
+    tell(f"starting {victim} again")
+    await cluster.start(victim)
+    said = await _recovered_event(cluster, victim)
+    for key in ("last", "term", "applied", "config"):
+        if said.get(key) != dead.get(key):
+            raise DemoFailed(f"{victim} recovered {key} {said.get(key)}, its dead directory had {dead.get(key)}")
+    note_recovery(at.outcome, dead)
+    tell(at.outcome.recovery())
+    await _same_state(at)
+    at.outcome.recovery_seconds = time.monotonic() - began
+    tell("caught up: all controller peers have the same state hash at the same applied position")
+    num = (await at.ctl.query()).num
+    others = [n for n in cluster.running(0) if n != victim]
+    for other in others[: (at.outcome.peers - 1) // 2]:
+        await cluster.kill(other)
+        tell(f"kill -9 {other}: now {victim} is needed for the quorum")
+    await at.ctl.query(deadline_s=20)
+    if await at.ctl.join({1: list(cluster.addresses(1).values())}) != num + 1:
+        raise DemoFailed("the change after the recovery is not the next configuration")
+    await check_gets_uncounted(at)
+    tell("a query and a change succeed with it")
+    at.outcome.recovered = True
+
+
+def note_recovery(outcome: DemoResult, dead: dict[str, Any]) -> None:
+    """Put into the result what a peer recovers. `dead` is what `inspect info` has read from its directory."""
+    outcome.recovered_config = dead["config_committed"]["num"]
+    outcome.snapshot_index, outcome.replayed_entries = dead["recovers"]["snapshot"], dead["recovers"]["entries"]
+
+
+async def check_gets_uncounted(at: DemoRun) -> None:
+    """Gets after the scenario, which do not count as its operations."""
+    ops = at.outcome.ops
+    await check_gets(at)
+    at.outcome.ops = ops
+
+
+async def _recovered_event(cluster: LocalCluster, name: str) -> dict[str, Any]:
+    """What the peer reported about its disk at its last start. It must do this before it opens its port."""
+    events = cluster.process(name).events()
+    order = [event["event"] for event in events]
+    if "recovered" not in order or "listening" not in order or order.index("recovered") > order.index("listening"):
+        raise DemoFailed(f"{name} did not report its disk before it opened its port: {order}")
+    return events[order.index("recovered")]
+
+
+async def _same_state(at: DemoRun) -> None:
+    """All running controllers must have the same state hash at the same position."""
+    addresses = {n: at.cluster.address(n) for n in at.cluster.running(0)}
+    with trio.move_on_after(15):
+        while True:
+            statuses = [s for s in (await peer_statuses(at.rpc, addresses)).values() if s]
+            applied = {tuple(s["applied"]) for s in statuses}
+            if len(statuses) == len(addresses) and len(applied) == 1:
+                hashes = {s["state_hash"] for s in statuses}
+                if len(hashes) == 1:
+                    return
+                raise DemoFailed(f"different state hashes at applied {applied}: {hashes}")
+            await trio.sleep(0.02)
+    raise DemoFailed("the controller peers did not come to the same applied position in 15 s")
+
+
+async def _kvsrv_scenario(at: DemoRun) -> None:
+    """The same with a single server. It is killed, and the join and the query wait until it is back."""
+    outcome, cluster, tell = at.outcome, at.cluster, at.tell
+    (victim,) = cluster.addresses(0)
+    ready = await Ready.now(at)
+    await spread(at)
+    tell(f"{KEYS} puts, {KEYS} gets")
+    last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
+    await cluster.kill(victim)
+    outcome.killed = victim
+    dead = await trio.to_thread.run_sync(peer_info, cluster.folder / victim)
+    tell(f"kill -9 {victim}: the only config store; the join waits")
+
+    async def come_back() -> None:
+        await trio.sleep(KVSRV_DOWN_S)
+        restarted = time.monotonic()
+        await cluster.start(victim)
+        outcome.recovery_seconds = time.monotonic() - restarted
+        tell(f"{victim} is back from its disk")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(come_back)
+        await join_and_leave(at)
+    await ready.until_now(at, last_count)
+    said = await _recovered_event(cluster, victim)
+    if said["config"] != dead["config"]:
+        raise DemoFailed(f"{victim} recovered configuration {said['config']}, its dead directory had {dead['config']}")
+    note_recovery(outcome, dead)
+    outcome.recovered = True
