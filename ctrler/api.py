@@ -57,12 +57,14 @@ from shardkv.client.router import QUERY_FIELDS, Routing, routing_of
 from shardkv.client.router import REPORT as REPORT_METHOD
 from shardkv.client.router import STANDING as STANDING_METHOD
 from shardkv.client.router import TOKENS as TOKENS_METHOD
+from shardkv.codes import Code
 from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, ShardConfig
 from shardkv.errors import Maybe, NoKey, Refused
+from shardkv.limits import checked_int, checked_level, checked_shard
 from shardkv.methods import METHODS as GROUP_METHODS
 from shardkv.methods import Methods, Row, Way, each, ignored, list_of, typed
 from shardkv.peer.tokens import Grant, checked_grant, grants_of
-from shardkv.protocol import Code, Method, checked_int, checked_level, checked_shard, number, optional
+from shardkv.protocol import Method, number, optional
 from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient

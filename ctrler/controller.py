@@ -6,7 +6,7 @@ A change has these steps:
 2. **Move** its shards, each on its own (`shardkv.ctrler.moves`).
 3. **Record** the result in the history (`config/<num>`), and the outcome for the client that asked.
 4. **Put it in force**: a conditional put of the record `current`.
-5. **Clean up**: delete the shards at their old groups.
+5. **Clean up**: delete the shards at their old groups (`shardkv.ctrler.cleanup`).
 
 **The rule**: every step can be repeated, and done by several controllers at the same time. If a controller crashes,
 the next one sees from the records what is missing, and finishes it. A controller that was cut off and comes back does
@@ -21,12 +21,8 @@ decides for the whole change, and all others follow it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from functools import partial
-from hashlib import blake2b
-from itertools import groupby
-from operator import itemgetter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -34,41 +30,30 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, another_format
 from shardkv.client.router import Routing
-from shardkv.config import MAX_SERVERS, NOBODY, NSHARDS, ShardConfig
+from shardkv.codes import Code
+from shardkv.config import NOBODY, NSHARDS, ShardConfig
 from shardkv.ctrler.api import WAS_CANCELLED, PastConfig, Repair
+from shardkv.ctrler.cleanup import DELETE_S, Cleaner
 from shardkv.ctrler.config_store import (
-    CLEANED,
     CURRENT,
     NEXT,
-    TOKENS,
     Cancel,
     Change,
     ChangeOutcome,
     Cleanup,
     CleanupTask,
     ConfigStore,
-    addresses_key,
     config_key,
-    pack_addresses,
     pack_change,
-    pack_cleanup,
     pack_config,
-    pack_grants,
     pack_outcome,
     pack_past,
     request_key,
-    unpack_change,
-    unpack_cleanup,
-    unpack_config,
-    unpack_grants,
-    unpack_group,
     unpack_outcome,
-    unpack_past,
 )
+from shardkv.ctrler.directory import GroupDirectory, GroupOf, server_names
 from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, held_shards, refuse_a_past, wait_for_groups
-from shardkv.ctrler.identities import KnownGroup, NoIdentity, shown_by_any
 from shardkv.ctrler.moves import (
-    ANSWER_S,
     ChangeOutdated,
     ChangeOver,
     Move,
@@ -77,13 +62,11 @@ from shardkv.ctrler.moves import (
     ShardGroup,
     SourceEmptied,
     UnexpectedReply,
-    UnreachableGroup,
-    finish_cleanup,
     wait_until_served,
 )
+from shardkv.ctrler.records import ConfigState, Records
 from shardkv.ctrler.repairs import (
     REPAIRS,
-    GroupInEpoch,
     Repairs,
     RetiredGroup,
     pack_repairs,
@@ -92,29 +75,20 @@ from shardkv.ctrler.repairs import (
 )
 from shardkv.ctrler.upgrade import admit_group, in_turns
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.peer.tokens import TOKENS_MAX, Grant
-from shardkv.places import peer_name, split_name
-from shardkv.protocol import MAX_PAGE_BYTES, Code, Identify, checked_identity, encode_command
-from shardkv.raftlog import features
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
-from shardkv.replies import decode_reply, reason_of, statuses_of
+from shardkv.replies import statuses_of
 from shardkv.store.failpoints import remote_step
-from shardkv.store.records import u16
 
 POST = remote_step("config.next", "the next configuration is posted")
 RECORD = remote_step("config.record", "a configuration goes into the history")
 ENFORCE = remote_step("config.current", "a configuration comes into force")
-CLEAN = remote_step("config.cleaned", "what was moved away is deleted everywhere")
 
 MOVES_AT_ONCE = 16
 """How many shards move at the same time."""
 ITSELF_S = 0.5
 """How long a new group may take to confirm that it is the right one."""
-DELETE_S = 1.0
-"""How long a delete at an old group is tried. After this it is left for a later cleanup."""
-
-GroupOf = Callable[[int, tuple[str, ...]], ShardGroup]
 
 
 class NotRunning(Refused):
@@ -132,25 +106,6 @@ class Status(NamedTuple):
     trouble: str
     cancelled: bool
     left: dict[int, int]
-
-
-class ConfigState(NamedTuple):
-    """What the store says: the current configuration and the last posted change, with the versions of both records."""
-
-    current: ShardConfig
-    current_version: int
-    change: Change | None
-    next_version: int
-
-    @property
-    def running(self) -> Change | None:
-        """The last change, if it has not ended."""
-        return self.change if self.change is not None and self.change.config.num > self.current.num else None
-
-    @property
-    def members(self) -> set[int]:
-        """The groups of the current configuration and of the running change."""
-        return {*self.current.groups, *(() if self.running is None else self.running.config.groups)}
 
 
 def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -> ChangeOutcome:
@@ -189,20 +144,7 @@ def _at_once(moves: Sequence[Move]) -> int:
     return max(MOVES_AT_ONCE, len({move.target.gid for move in moves if move.target is not None}))
 
 
-def server_names(gid: int, count: int) -> tuple[str, ...]:
-    """The names of a group's peers. Unlike the addresses, they never change."""
-    return tuple(peer_name(gid, i) for i in range(count))
-
-
-def _merged(known: Mapping[str, str], told: Mapping[str, str], removed: Callable[[int], bool]) -> dict[str, str]:
-    """The addresses of a group after a report. A freeze takes no more than a group can have peers. If there are more, some
-    are of removed peers, probably the oldest; the group's leader will tell."""
-    numbers = {name: (split_name(name) or (0, -1))[1] for name in known if name not in told}
-    others = sorted((name for name, peer in numbers.items() if peer < 0 or not removed(peer)), key=numbers.__getitem__)
-    return {name: known[name] for name in others[max(0, len(others) + len(told) - MAX_SERVERS) :]} | dict(told)
-
-
-class Controller:
+class Controller(Records):
     """A controller on any `ConfigStore`. `group_of(gid, addresses)` returns a client of a group.
 
     * `nonce`: random bytes of this controller, to recognize its own changes in the store.
@@ -232,16 +174,14 @@ class Controller:
         heard: Collection[int] | None = None,
         renewed: bool = False,
     ) -> None:
+        super().__init__(store, shards)
+        self.directory = GroupDirectory(self, group_of, nonce, cluster, level, repairs)
+        self.cleaner = Cleaner(self, self.directory, repairs)
         self._renewed = renewed
-        self._proposals = 0
         self.repairs = repairs
         self._heard = heard
         self._level = level
-        self.store = store
         self.shards = shards
-        self._initial = ShardConfig.initial(shards)
-        self._cluster = cluster
-        self._group_of = group_of
         self._nonce = nonce
         self._now = now
         self._wall_ms = wall_ms
@@ -251,46 +191,9 @@ class Controller:
         self._steps: dict[int, MoveStep] = {}
         self._trouble = ""
         self._change_scope = trio.CancelScope()  # around the change that this controller carries out
-        self._configs: dict[int, ShardConfig] = {}  # by number: the ones that the next cleanup needs
-        self._groups: dict[int, ShardGroup] = {}  # the groups of the last change, also for the cleanup
         self._emptied: dict[int, int] = {}  # the last change that a source without its data has ended, and that group
-        self._placed: set[int] = set()  # see `_placing`
-        self._silent: set[int] = set()  # the groups that did not answer the last cleanup
 
     # --- to read -----------------------------------------------------------------------------------------------------
-
-    async def _get(self, key: str, *, newest: bool = True) -> tuple[bytes | None, int]:
-        try:
-            return await self.store.get(key, newest=newest)
-        except NoKey:
-            return None, 0
-
-    async def current(self, *, newest: bool = True) -> tuple[ShardConfig, int]:
-        """The current configuration and the version of its record. Before the first one: number 0, without groups."""
-        value, version = await self._get(CURRENT, newest=newest)
-        return (self._initial if value is None else unpack_config(value)), version
-
-    async def _next(self) -> tuple[Change | None, int]:
-        value, version = await self._get(NEXT)
-        return (None if value is None else unpack_change(value)), version
-
-    async def read_state(self) -> ConfigState:
-        """What the store says now."""
-        # In this order, so that `current` is at least as new as the configuration that the change was made from.
-        change, next_version = await self._next()
-        current, current_version = await self.current(newest=False)
-        return ConfigState(current, current_version, change, next_version)
-
-    async def _read_cleanup(self) -> tuple[Cleanup, int]:
-        value, version = await self._get(CLEANED, newest=False)
-        return (Cleanup(0, frozenset()) if value is None else unpack_cleanup(value)), version
-
-    async def past(self, num: int, *, newest: bool = True) -> PastConfig:
-        """A configuration of the history. Raises `NoKey`."""
-        if num == 0:
-            return PastConfig(self._initial, b"", 0, 0)
-        value, _ = await self.store.get(config_key(num), newest=newest)
-        return unpack_past(value)
 
     async def history(self, first: int = 1, last: int | None = None) -> list[PastConfig]:
         """The configurations from `first` to `last`, the oldest first. If `last` is None, up to the current one."""
@@ -298,20 +201,11 @@ class Controller:
         end = current.num if last is None else last
         return [await self.past(num, newest=False) for num in self.repairs().numbers(max(first, 1), end, current.num)]
 
-    async def addresses(self, gid: int) -> dict[str, str]:
-        """The addresses of a group's peers, by name."""
-        return (await self._read_group(gid))[0]
-
-    async def _read_group(self, gid: int, *, newest: bool = False) -> tuple[dict[str, str], int, int]:
-        """A group's addresses, its identity, and the version of their record."""
-        value, version = await self._get(addresses_key(gid), newest=newest)
-        return *unpack_group(value, self._cluster), version
-
     async def due(self) -> str:
         """What must come instead of a first change (`shardkv.ctrler.first_change`); "" if nothing."""
         if (await self.current(newest=False))[0].num:
             return ""
-        return due_of(self._renewed, self.repairs().epoch, (await self._get(RESTORING, newest=False))[0])
+        return due_of(self._renewed, self.repairs().epoch, (await self.get(RESTORING, newest=False))[0])
 
     async def query(self, num: int | None = None) -> Routing:
         """The current configuration, the next one while a change runs, and the groups' addresses. With a number, the
@@ -322,13 +216,13 @@ class Controller:
         if num is not None:
             current, following = (await self.past(num)).config, None
         gids = set(current.groups) | (set(following.groups) if following is not None else set())
-        addresses = {g: tuple((await self.addresses(g)).values()) for g in sorted(gids)}
+        addresses = {g: tuple((await self.directory.addresses(g)).values()) for g in sorted(gids)}
         return Routing(current, following, addresses)
 
     async def status(self) -> Status:
         """How far the running change is."""
         state = await self.read_state()
-        cleanup, _ = await self._read_cleanup()
+        cleanup, _ = await self.cleaner.read_cleanup()
         change, num = state.running, state.current.num
         steps = tuple(self._steps[s] for s in sorted(self._steps))
         trouble = self._trouble or next((step.trouble for step in steps if step.trouble), "")
@@ -369,7 +263,7 @@ class Controller:
 
     async def _require_empty(self, config: ShardConfig) -> None:
         for gid in sorted(config.groups):
-            group = await self._group(gid)
+            group = await self.directory.group(gid)
             try:
                 reply = await held_shards(group, DELETE_S, ATTEMPT_S)
                 is_empty = reply.code is Code.OK and not any(status.rows for status in statuses_of(reply))
@@ -403,8 +297,8 @@ class Controller:
                 if not new.groups:
                     await self._require_empty(state.current)
                 self._require_living(state.current, new)
-                async with self._placing(*new_groups):
-                    await in_turns(sorted(new_groups.items()), lambda joining: self._place(*joining))
+                async with self.directory.placing(*new_groups):
+                    await in_turns(sorted(new_groups.items()), lambda joining: self.directory.place(*joining))
                     await self._before_post(state.current, new)
                     posted = await self._post(state, new, request)
             except Refused as error:
@@ -415,13 +309,6 @@ class Controller:
                     return _num_of(await self._finish(posted))
                 except Unavailable as error:
                     raise Maybe(f"change {new.num} has begun, and some controller will finish it: {error}") from error
-
-    async def _place(self, gid: int, addresses: Sequence[str]) -> None:
-        # Peers that have reported themselves know their names better: members may have come and gone.
-        # If they are at other addresses, they may be another group with this number.
-        if not set(addresses) <= set((await self.addresses(gid)).values()):
-            names = server_names(gid, len(addresses))
-            await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
 
     def _require_living(self, old: ShardConfig, new: ShardConfig) -> None:
         """Refuse a change that would wait for a group that is known to be lost."""
@@ -438,7 +325,7 @@ class Controller:
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:
         """Prepare a change that is no repair."""
         if not old.num and self._heard is not None:
-            await refuse_a_past(new, await self.groups(new), self._heard)
+            await refuse_a_past(new, await self.directory.groups(new), self._heard)
         if self.repairs().until(old.num) != self.repairs():
             await self.change_repairs(lambda repairs: repairs.until(old.num))
 
@@ -459,7 +346,7 @@ class Controller:
     async def change_repairs(self, change: Callable[[Repairs], Repairs]) -> None:
         """Store what `change` makes of the record `repairs`."""
         while True:
-            value, version = await self._get(REPAIRS)
+            value, version = await self.get(REPAIRS)
             with suppress(VersionMismatch, Maybe, NoKey):
                 await self.store.put(REPAIRS, pack_repairs(change(unpack_repairs(value))), version)
                 return
@@ -468,13 +355,13 @@ class Controller:
         """The outcome of a request. None if there is no change for it, or if the change is not over."""
         if not request:
             return None
-        value, _ = await self._get(request_key(request), newest=False)
+        value, _ = await self.get(request_key(request), newest=False)
         return None if value is None else unpack_outcome(value)
 
     async def refuse(self, request: bytes, why: str) -> None:
         """Record that no change will ever be made for this request."""
         if request:
-            await self._create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
+            await self.create(request_key(request), pack_outcome(ChangeOutcome(0, why)))
 
     async def _post(self, state: ConfigState, new: ShardConfig, request: bytes) -> ConfigState | None:
         """Post a change: a conditional put of `next`. Returns the new state, or None if another change was posted
@@ -490,7 +377,7 @@ class Controller:
 
     async def _put_next(self, state: ConfigState, change: Change) -> ConfigState | None:
         for gid in sorted(change.config.groups.keys() - state.current.groups.keys()):
-            await self._release(gid)
+            await self.directory.release(gid)
         self._posts += 1
         nonce = self._nonce + self._posts.to_bytes(4, "big")
         change = change._replace(nonce=nonce, time_ms=self._wall_ms())
@@ -508,7 +395,7 @@ class Controller:
     async def _admit(self, gid: int) -> None:
         """Refuse a new group if other servers answer at its addresses, or if it cannot take the cluster's level. A silent
         group may join: its shards wait for it."""
-        group = await self._group(gid)
+        group = await self.directory.group(gid)
         attempt_s = ITSELF_S / max(1, len(group.addresses))
         try:
             await admit_group(group, self._level(), ITSELF_S, attempt_s)
@@ -517,10 +404,6 @@ class Controller:
                 raise Refused(
                     f"group {gid} is not at these addresses: {'; '.join(sorted(group.wrong_servers.values()))}"
                 ) from None
-
-    async def groups(self, config: ShardConfig) -> list[ShardGroup]:
-        """Clients of the groups of a configuration."""
-        return [await self._group(gid) for gid in sorted(config.groups)]
 
     async def cancel(self, wanted: Cancel = Cancel.YES, *, num: int | None = None) -> int:
         """Cancel the running change, or only if its number is `num`. Returns its number. The controller that carries
@@ -572,9 +455,11 @@ class Controller:
                         await self.cancel(Cancel.SILENCE, num=num)
                 except UnexpectedReply:
                     # The reason may be that a group has not heard yet to delete an old copy, or to keep its shard.
-                    await self.clean()
-                    before, (cleanup, _) = cleanup, await self._read_cleanup()
-                    if cleanup == before and self._silent.isdisjoint({*state.current.groups, *change.config.groups}):
+                    await self.cleaner.clean()
+                    before, (cleanup, _) = cleanup, await self.cleaner.read_cleanup()
+                    if cleanup == before and self.cleaner.silent.isdisjoint(
+                        {*state.current.groups, *change.config.groups}
+                    ):
                         raise
             state = await self.read_state()
         if state.change is not None and state.change.config.num == num:
@@ -610,10 +495,12 @@ class Controller:
         if back:
             untold = await self._for_each(back, mover.keep)
             given = {CleanupTask(move.target.gid, move.shard, num) for move in back if move.target is not None}
-            await self._add_tasks(given | {CleanupTask(old.shards[shard], shard, num, keep=True) for shard in untold})
-        self._configs = {old.num: old, num: decided}
+            await self.cleaner.add_tasks(
+                given | {CleanupTask(old.shards[shard], shard, num, keep=True) for shard in untold}
+            )
+        self.cleaner.configs = {old.num: old, num: decided}
         if await self._put_in_force(state, decided) and self._cleans:
-            await self.clean(num, after_change=True)
+            await self.cleaner.clean(num, after_change=True)
         return _outcome(change, decided, self._emptied)
 
     async def _skip_lost_versions(self, change: Change, moves: Sequence[Move]) -> None:
@@ -636,34 +523,17 @@ class Controller:
 
     async def _wait_for_first_groups(self, config: ShardConfig) -> None:
         try:
-            await wait_for_groups(config, await self.groups(config), self._note_step)
+            await wait_for_groups(config, await self.directory.groups(config), self._note_step)
         except Unavailable as silence:
             raise ChangeOutdated("it may be cancelled by now, or have new addresses") from silence
         except UnexpectedReply as error:
             self._trouble = str(error)
             raise
 
-    async def _group(self, gid: int) -> ShardGroup:
-        addresses, identity, _ = await self._read_group(gid)
-        group, repairs = self.group_at(gid, tuple(addresses.values())), self.repairs()
-        if gid in repairs.retired:
-            return RetiredGroup(gid, repairs.arrived)
-        if self._level() < features.IDENTITIES:
-            return GroupInEpoch(group, repairs.epoch)
-        return KnownGroup(group, repairs.epoch, identity, partial(self.identify, gid))
-
-    def group_at(self, gid: int, addresses: tuple[str, ...]) -> ShardGroup:
-        """A client of the group at these addresses. Its commands name no epoch."""
-        return self._group_of(gid, addresses) if addresses else UnreachableGroup(gid)
-
-    async def group(self, gid: int) -> ShardGroup:
-        """A client of a group."""
-        return await self._group(gid)
-
     async def _moves(self, old: ShardConfig, new: ShardConfig) -> list[Move]:
         moving = [s for s in range(len(new.shards)) if old.shards[s] != new.shards[s]]
         gids = {config.shards[s] for s in moving for config in (old, new)} - {0}
-        groups = self._groups = {gid: await self._group(gid) for gid in sorted(gids)}
+        groups = self.cleaner.groups = {gid: await self.directory.group(gid) for gid in sorted(gids)}
         return [Move(s, groups.get(old.shards[s]), groups.get(new.shards[s])) for s in moving]
 
     async def _for_each(self, moves: Sequence[Move], do: Callable[[Move], Awaitable[bool | None]]) -> set[int]:
@@ -705,23 +575,12 @@ class Controller:
         overtake it. Returns the configuration in the history. If another controller wrote it first, that one counts."""
         RECORD.begin.reach()
         past = PastConfig(wanted, change.request, change.time_ms, self._wall_ms())
-        ours = await self._create(config_key(wanted.num), pack_past(past))
+        ours = await self.create(config_key(wanted.num), pack_past(past))
         decided = wanted if ours else (await self.past(wanted.num)).config
         if change.request:
-            await self._create(request_key(change.request), pack_outcome(_outcome(change, decided, self._emptied)))
+            await self.create(request_key(change.request), pack_outcome(_outcome(change, decided, self._emptied)))
         RECORD.done.reach()
         return decided
-
-    async def _create(self, key: str, value: bytes) -> bool:
-        """Write a record that is written only once. True if certainly this call wrote it."""
-        while True:
-            try:
-                await self.store.put(key, value, 0)
-                return True
-            except VersionMismatch:
-                return False
-            except Maybe:
-                continue
 
     async def _put_in_force(self, state: ConfigState, config: ShardConfig) -> bool:
         """Make `config` the current configuration, with a conditional put. False if a later one is in force already."""
@@ -735,199 +594,6 @@ class Controller:
             except (VersionMismatch, Maybe, NoKey):
                 current, version = await self.current()
         return current.num == config.num
-
-    # --- to clean up -------------------------------------------------------------------------------------------------
-
-    async def clean(self, current: int | None = None, *, after_change: bool = False) -> bool:
-        """Delete old shards: tell the groups what the changes up to `current` took from them. (None: up to the
-        current configuration.) Returns False if something is left.
-
-        A group that does not answer does not delay the others. Its tasks are remembered for the next call.
-        `after_change`: this is right after a change, so its records are still known, and groups that were silent
-        before are skipped.
-        """
-        if not after_change:
-            self._silent.clear()
-            self._groups = {}
-        if current is None:
-            current = (await self.current(newest=False))[0].num
-        while True:
-            cleanup, version = await self._read_cleanup()
-            tasks = cleanup.tasks
-            for num in self.repairs().numbers(cleanup.num + 1, current, current):
-                if self.repairs().of(num) is None:  # a repair takes shards only from groups that are not called
-                    tasks |= await self._cleanup_of(num)
-            tasks -= await self._do_tasks(tasks)
-            now = Cleanup(max(cleanup.num, current), tasks)
-            if now == cleanup or await self._put_cleanup(now, version):
-                return not tasks
-
-    async def _put_cleanup(self, cleanup: Cleanup, version: int) -> bool:
-        CLEAN.begin.reach()
-        try:
-            await self.store.put(CLEANED, pack_cleanup(cleanup), version)
-        except (VersionMismatch, Maybe, NoKey):
-            return False
-        CLEAN.done.reach()
-        return True
-
-    async def _cleanup_of(self, num: int) -> set[CleanupTask]:
-        """What must be deleted after change `num`."""
-        old, new = [self._configs.get(n) or (await self.past(n)).config for n in (num - 1, num)]
-        pairs = enumerate(zip(old.shards, new.shards, strict=True))
-        return {CleanupTask(had, shard, num) for shard, (had, has) in pairs if had not in (has, NOBODY)}
-
-    async def _add_tasks(self, tasks: set[CleanupTask]) -> None:
-        """Remember these tasks for the next cleanup."""
-        if tasks:
-            await self.change_tasks(lambda known: known | tasks)
-
-    async def change_tasks(self, change: Callable[[frozenset[CleanupTask]], frozenset[CleanupTask]]) -> None:
-        """Store what `change` makes of the tasks of the next cleanup."""
-        while True:
-            cleanup, version = await self._read_cleanup()
-            now = cleanup._replace(tasks=change(cleanup.tasks))
-            if now == cleanup or await self._put_cleanup(now, version):
-                return
-
-    async def _do_tasks(self, tasks: Collection[CleanupTask]) -> set[CleanupTask]:
-        """Do the tasks. Returns those that are done. After one timeout a group is not asked again."""
-        room = trio.CapacityLimiter(MOVES_AT_ONCE)
-        done: set[CleanupTask] = set()
-
-        async def shard_of(group: ShardGroup, changes: Sequence[CleanupTask]) -> None:
-            async with room:
-                for one in changes:  # in the order of their numbers: a copy is revoked under the number that brought it
-                    if group.gid in self._silent:
-                        return
-                    try:
-                        if await finish_cleanup(group, one, DELETE_S):
-                            done.add(one)
-                    except Unavailable:
-                        self._silent.add(group.gid)
-
-        gids = sorted({task.gid for task in tasks})
-        groups = {gid: self._groups.get(gid) or await self._group(gid) for gid in gids}
-        async with trio.open_nursery() as nursery:
-            for (gid, _), changes in groupby(sorted(tasks), key=itemgetter(0, 1)):
-                nursery.start_soon(shard_of, groups[gid], list(changes))
-        return done
-
-    async def forget(self, gid: int) -> None:
-        """A group is gone forever: forget what was to be cleaned up there. Raises `Refused` for a member, which may
-        still have to hear that it keeps a shard."""
-        if gid in (await self.read_state()).members:
-            raise Refused(f"group {gid} is a member of the configuration: it must leave first")
-        await self.change_tasks(lambda tasks: frozenset(one for one in tasks if one.gid != gid))
-
-    # --- which group bears a number, and where it is -----------------------------------------------------------------
-
-    async def identify(self, gid: int, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> int:
-        """The identity of a member. If none is known, the group at its addresses gets one (`shardkv.ctrler.identities`).
-        Raises `NoIdentity`, `Unavailable`."""
-        while True:
-            addresses, identity, version = await self._read_group(gid)
-            if identity:
-                return identity
-            self._proposals += 1
-            random = blake2b(b"%d %d %b" % (gid, self._proposals, self._nonce), digest_size=8).digest()
-            shards = (await self.current(newest=False))[0].shards_of(gid)
-            command = encode_command(Identify(int.from_bytes(random, "big") >> 1 | 1, b"".join(map(u16, shards))))
-            group = self.group_at(gid, tuple(addresses.values()))
-            body = await group.command(command, deadline_s=deadline_s, attempt_s=attempt_s)
-            if (reply := decode_reply(body, 1)).code is not Code.OK:
-                raise NoIdentity(f"group {gid} at {', '.join(addresses.values())}: {reason_of(reply)}", body)
-            if await self._put_group(gid, addresses, identity := checked_identity(reply.fields[0]), version):
-                return identity
-
-    async def nameless(self) -> list[int]:
-        """The members that should have an identity, and have none yet."""
-        if self._level() < features.IDENTITIES:
-            return []
-        members = (await self.current(newest=False))[0].groups.keys() - self.repairs().lost
-        return [gid for gid in sorted(members) if not (await self._read_group(gid))[1]]
-
-    async def _release(self, gid: int) -> None:
-        """Before a group joins: an earlier one may have had its number."""
-        while self._level() >= features.IDENTITIES:
-            addresses, identity, version = await self._read_group(gid)
-            if not identity or gid in (await self.read_state()).members:  # if so, another controller was faster
-                return
-            if await self._put_group(gid, addresses, 0, version):
-                return
-
-    async def _put_group(self, gid: int, addresses: dict[str, str], identity: int, version: int) -> bool:
-        with suppress(VersionMismatch, Maybe, NoKey):
-            await self.store.put(addresses_key(gid), pack_addresses(addresses, self._cluster, identity), version)
-            return True
-        return False
-
-    async def report(
-        self,
-        gid: int,
-        addresses: Mapping[str, str],
-        *,
-        newest: bool = True,
-        removed: Callable[[int], bool] = lambda peer: False,
-    ) -> None:
-        """Store the addresses of some of a group's peers, and forget those of the peers that were `removed`. Raises
-        `Refused` if the group is a member, and none of these peers shows its identity."""
-        async with self._placing(gid):
-            await self._report(gid, addresses, newest, removed)
-
-    @asynccontextmanager
-    async def _placing(self, *gids: int) -> AsyncIterator[None]:
-        """Nobody else stores addresses of these groups meanwhile. So no report comes between those of a join and its post."""
-        while not self._placed.isdisjoint(gids):
-            await trio.sleep(0.01)
-        self._placed.update(gids)
-        try:
-            yield
-        finally:
-            self._placed.difference_update(gids)
-
-    async def _report(
-        self, gid: int, addresses: Mapping[str, str], newest: bool, removed: Callable[[int], bool]
-    ) -> None:
-        while True:
-            known, identity, version = await self._read_group(gid, newest=newest)
-            if (merged := _merged(known, addresses, removed)) == known:
-                return
-            may_be_nameless = known and not identity and self._level() >= features.IDENTITIES
-            if may_be_nameless and gid in (await self.read_state()).members:
-                with suppress(Unavailable, Refused):  # the group at the known addresses comes first, if it is there
-                    await self.identify(gid, ANSWER_S)
-                    continue
-            if identity and gid in (await self.read_state()).members:
-                peers = [self.group_at(gid, (address,)) for address in addresses.values()]
-                if not await shown_by_any(peers, identity):
-                    raise Refused(
-                        f"group {gid} is at {', '.join(known.values())}, and no peer at "
-                        f"{', '.join(addresses.values())} has shown that it belongs to it"
-                    )
-            if await self._put_group(gid, merged, identity, version):
-                return
-
-    # --- tokens ------------------------------------------------------------------------------------------------------
-
-    async def tokens(self) -> tuple[Grant, ...]:
-        """The cluster's tokens for programs."""
-        value, _ = await self._get(TOKENS)
-        return () if value is None else unpack_grants(value)
-
-    async def change_tokens(self, change: Callable[[dict[str, Grant]], None]) -> None:
-        """Let `change` edit the tokens, which are by name, and store the result. It may raise `Refused`."""
-        while True:
-            value, version = await self._get(TOKENS)
-            grants = {grant.name: grant for grant in (() if value is None else unpack_grants(value))}
-            change(grants)
-            if len(grants) > TOKENS_MAX:
-                raise Refused(f"there are {TOKENS_MAX} tokens already")
-            try:
-                await self.store.put(TOKENS, pack_grants(grants.values()), version)
-                return
-            except (VersionMismatch, Maybe, NoKey):
-                continue
 
 
 class _StoredChange:
@@ -961,7 +627,7 @@ class _StoredChange:
         await self._read()
         if isinstance(group, RetiredGroup):
             return
-        if not set((await self._controller.addresses(group.gid)).values()) <= set(group.addresses):
+        if not set((await self._controller.directory.addresses(group.gid)).values()) <= set(group.addresses):
             raise ChangeOutdated(f"group {group.gid} has new addresses")
 
     async def target_is_silent(self, shard: int) -> None:

@@ -17,12 +17,13 @@ from functools import partial
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.moves import ANSWER_S, MoveStep, ShardGroup, UnexpectedReply
 from shardkv.ctrler.upgrade import in_turns
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array, dumps, shown
 from shardkv.replies import OK_FIELDS, Reply, ShardStatus, decode_reply, statuses_of
 

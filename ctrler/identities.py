@@ -23,10 +23,11 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.codes import Code
 from shardkv.ctrler.moves import ANSWER_S, ShardGroup
 from shardkv.ctrler.repairs import GroupInEpoch
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import Code, DeleteShard, Install, InstallChunk, Method, for_group, prefixes
+from shardkv.protocol import DeleteShard, Install, InstallChunk, Method, for_group, prefixes
 
 _BRING_SHARDS = prefixes(lambda kind: kind.cls in (InstallChunk, Install))
 _DELETE = prefixes(lambda kind: kind.cls is DeleteShard)

@@ -37,27 +37,15 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.rest import Rest
+from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
 from shardkv.errors import KvError, Unavailable
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import ANOTHER_GROUP
 from shardkv.machine.shards import State
 from shardkv.peer.suspends import clock_with_suspends
-from shardkv.protocol import (
-    MAX_PAGE_BYTES,
-    Code,
-    DeleteShard,
-    Freeze,
-    Handover,
-    Install,
-    InstallChunk,
-    Keep,
-    Method,
-    Revoke,
-    Summary,
-    encode_command,
-    summary_without_source,
-)
+from shardkv.protocol import DeleteShard, Freeze, Handover, Install, InstallChunk, Keep, Method, Revoke, encode_command
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
@@ -74,6 +62,7 @@ from shardkv.replies import (
     statuses_of,
     summary_of,
 )
+from shardkv.shard_copy import Summary, summary_without_source
 from shardkv.store.failpoints import remote_step
 
 T = TypeVar("T")

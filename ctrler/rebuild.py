@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import Addresses, Repair
 from shardkv.ctrler.config_store import CleanupTask
@@ -30,7 +31,7 @@ from shardkv.ctrler.upgrade import in_turns, raise_cluster, raise_group, with_ea
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.places import peer_name
-from shardkv.protocol import Code, ListShards, Method, encode_command
+from shardkv.protocol import ListShards, Method, encode_command
 from shardkv.raftlog import features
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.net.base import was_turned_away
@@ -222,18 +223,18 @@ class Rebuild:
         holders = {gid for gid, its in found.items() for shard in its.shards.keys() & orphans if _has_copy(its, shard)}
         members = sorted({*decision.owners, *lost, *holders} - {NOBODY})
         await in_turns(list(self._groups().items()), lambda known: self._report(*known))
-        names = {gid: sorted(await controller.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
+        names = {gid: sorted(await controller.directory.addresses(gid)) or [peer_name(gid, 0)] for gid in members}
         highest = max([current.num, *(one.num for its in found.values() for one in its.shards.values())])
         config = ShardConfig(highest + GAP, tuple(decision.owners), {gid: tuple(its) for gid, its in names.items()})
         repair = Repair(REBUILD, current.num, config.num, tuple(sorted(lost)), self._story(found, members, decision))
-        await controller.change_tasks(lambda tasks: frozenset(decision.tasks))
+        await controller.cleaner.change_tasks(lambda tasks: frozenset(decision.tasks))
         retired = self._retired | (self._lost - lost)
         await controller.change_repairs(lambda repairs: repairs._replace(retired=retired))
         return await controller.repair(repair, config, request)
 
     async def _report(self, gid: int, addresses: Mapping[str, str]) -> None:
         with suppress(Refused):  # a member whose addresses the controllers know better
-            await self._controller.report(gid, addresses)
+            await self._controller.directory.report(gid, addresses)
 
     def _check_wanted(self, current: ShardConfig) -> None:
         """A rebuild may be repeated at once, or while a group that it has left out is still a member."""
@@ -250,7 +251,9 @@ class Rebuild:
     async def _must_be_lost(self, gid: int) -> None:
         """A group that works would go on taking writes, and a recovery would drop them."""
         try:
-            found = await holdings(self._controller.group_at(gid, tuple(self._groups()[gid].values())), LOST_S)
+            found = await holdings(
+                self._controller.directory.group_at(gid, tuple(self._groups()[gid].values())), LOST_S
+            )
         except (Unavailable, Refused):
             return
         if any(_has_copy(found, shard) for shard in found.shards):
@@ -286,7 +289,7 @@ class Rebuild:
         refusals: list[Refused] = []
 
         async def ask(gid: int) -> None:
-            group = self._controller.group_at(gid, tuple(groups[gid].values()))
+            group = self._controller.directory.group_at(gid, tuple(groups[gid].values()))
             try:
                 await raise_group(group, self._level.committed(), GROUP_S)
                 level = level_in(await group.call(Method.PEER_INFO, [], deadline_s=GROUP_S))

@@ -15,6 +15,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
+from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import RecoveryOrder, Repair
 from shardkv.ctrler.config_store import CleanupTask
@@ -25,7 +26,7 @@ from shardkv.ctrler.repairs import GAP, REBUILD, RECOVERY, Repairs, skip_version
 from shardkv.ctrler.upgrade import raise_group
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
-from shardkv.protocol import Code, Install, InstallChunk, Keep, ListShards, decode_command, encode_command
+from shardkv.protocol import Install, InstallChunk, Keep, ListShards, decode_command, encode_command
 from shardkv.replies import decode_reply
 
 
@@ -81,8 +82,8 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
         config = _without(current, lost, order, controller.repairs())
         for gid, addresses in order.new_groups.items():
             if gid not in current.groups:  # the operator's files may be older than what a member has reported
-                await controller.report(gid, addresses)
-        for group in await controller.groups(config):
+                await controller.directory.report(gid, addresses)
+        for group in await controller.directory.groups(config):
             if any(old != new == group.gid for old, new in zip(current.shards, config.shards, strict=True)):
                 await _prepare(controller, group, order, config.num, level)
     except Refused as refusal:
@@ -100,12 +101,12 @@ async def recover(controller: Controller, order: RecoveryOrder, request: bytes, 
 async def _delete_frozen(controller: Controller, config: ShardConfig, shards: Collection[int]) -> None:
     """A rebuild keeps the frozen copies of shards that wait for a recovery. Now there are later ones."""
     tasks: set[CleanupTask] = set()
-    for group in await controller.groups(config):
+    for group in await controller.directory.groups(config):
         with suppress(Unavailable, Refused):  # then they only take space
             records = (await holdings(group)).shards
             frozen = [shard for shard in shards if shard in records and records[shard].state == State.FROZEN]
             tasks |= {CleanupTask(group.gid, one, records[one].num) for one in frozen if records[one].num < config.num}
-    await controller.change_tasks(lambda known: known | tasks)
+    await controller.cleaner.change_tasks(lambda known: known | tasks)
 
 
 def _without(current: ShardConfig, lost: Collection[int], order: RecoveryOrder, repairs: Repairs) -> ShardConfig:
@@ -137,7 +138,7 @@ async def _prepare(controller: Controller, group: ShardGroup, order: RecoveryOrd
         await raise_group(group, level, GROUP_S)
         if not held:
             return
-        await controller.change_tasks(
+        await controller.cleaner.change_tasks(
             lambda tasks: frozenset(t for t in tasks if t.gid != group.gid or t.shard not in held)
         )
         records = (await holdings(group)).shards
@@ -170,6 +171,6 @@ async def pass_on(controller: Controller, gid: int, command: bytes) -> list[Any]
             raise Refused("no recovery runs that needs this command")
     try:
         # It is encoded again, without an epoch that the caller may have given it.
-        return await (await controller.group(gid)).command(encode_command(found), deadline_s=ANSWER_MAX_S)
+        return await (await controller.directory.group(gid)).command(encode_command(found), deadline_s=ANSWER_MAX_S)
     except Unavailable as silence:
         raise Maybe(str(silence)) from silence

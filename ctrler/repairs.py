@@ -19,27 +19,26 @@ from typing import Any, NamedTuple
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
+from shardkv.codes import Code, error
 from shardkv.ctrler.api import Repair, checked_gid, checked_moves, checked_repair
 from shardkv.ctrler.config_store import FORMAT, unpack_record
 from shardkv.ctrler.moves import ANSWER_MAX_S, ShardGroup
 from shardkv.errors import Refused
+from shardkv.limits import checked_int
 from shardkv.protocol import (
     MAX_EPOCH,
-    Code,
     DeleteShard,
     Keep,
     Method,
     RaiseFloor,
     Revoke,
-    checked_int,
     decode_command,
     encode_command,
-    error,
-    first_count,
     in_epoch,
 )
 from shardkv.raftlog.codec import array, dumps
 from shardkv.replies import decode_reply
+from shardkv.shard_copy import first_count
 
 REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"

@@ -22,6 +22,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_MAX_S, GroupCaller
 from shardkv.client.router import Routing, encode_routing
+from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SERVERS, ShardConfig
 from shardkv.ctrler.api import METHODS, WAS_CANCELLED, Control, RequestState
 from shardkv.ctrler.config_store import (
@@ -36,15 +37,18 @@ from shardkv.ctrler.config_store import (
     unpack_grants,
     unpack_group,
 )
-from shardkv.ctrler.controller import Controller, GroupOf, NotRunning
+from shardkv.ctrler.controller import Controller, NotRunning
+from shardkv.ctrler.directory import GroupOf
 from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, is_renewed, unpack_restoring
 from shardkv.ctrler.moves import ANSWER_S, UnexpectedReply
 from shardkv.ctrler.rebuild import Rebuild
 from shardkv.ctrler.recovery import pass_on, recover, retire
 from shardkv.ctrler.repairs import REPAIRS, Repairs, unpack_repairs
+from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, raise_cluster, with_each
 from shardkv.errors import KvError, Maybe, NoKey, Refused, leaves
 from shardkv.failures import Log, contain
+from shardkv.limits import MAX_PAGE_BYTES, checked_int
 from shardkv.machine.kv_machine import KvMachine, VersionedMachine
 from shardkv.methods import Way
 from shardkv.peer.calls import Call
@@ -57,7 +61,7 @@ from shardkv.peer.server import GroupServer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.standing import OwnPast
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import MAX_PAGE_BYTES, Code, Method, bad_request, checked_int, error
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
@@ -334,13 +338,13 @@ class ControllerService:
             case Control.REQUEST:
                 return [int(Code.OK), *await self._asked(*args)]
             case Control.TOKENS:
-                return [int(Code.OK), [list(grant) for grant in await self.controller.tokens()]]
+                return [int(Code.OK), [list(grant) for grant in await read_tokens(self.controller)]]
             case Control.GRANT:
-                await self.controller.change_tokens(partial(_grant, args[0]._replace(made_ms=self._wall_ms())))
+                await change_tokens(self.controller, partial(_grant, args[0]._replace(made_ms=self._wall_ms())))
             case Control.WITHDRAW:
-                await self.controller.change_tokens(partial(_withdraw, *args))
+                await change_tokens(self.controller, partial(_withdraw, *args))
             case Control.FORGET:
-                await self.controller.forget(*args)
+                await self.controller.cleaner.forget(*args)
             case Control.MEMBERS:
                 await self._take_members(*args)
             case Control.REPORT:
@@ -360,7 +364,7 @@ class ControllerService:
             return error(Code.LATER)
         self._reporting.add(gid)
         try:
-            await self.controller.report(gid, names)
+            await self.controller.directory.report(gid, names)
         finally:
             self._reporting.remove(gid)
         self._pause_s = CLEAN_S  # the group is back, so clean up soon
@@ -370,7 +374,7 @@ class ControllerService:
 
     async def _take_members(self, gid: int, names: dict[str, str], members: list[int], below: int) -> None:
         """Leaders repeat their reports. If one has no news, it must not wake idle controllers."""
-        await self.controller.report(
+        await self.controller.directory.report(
             gid, names, newest=not self._knows_store, removed=lambda peer: peer < below and peer not in members
         )
 
@@ -379,9 +383,9 @@ class ControllerService:
         if method == Control.STANDING:
             return self._standing(args[0], args[1], self.group.view)
         if method == Control.OVERVIEW:
-            due, nameless = await self.controller.due(), await self.controller.nameless()
+            due, nameless = await self.controller.due(), await self.controller.directory.nameless()
             source = unpack_restoring(_record(self.machine, self.group.view, RESTORING))[0] if due else ""
-            peers = [[gid, await self.controller.addresses(gid)] for gid in sorted(state.members)]
+            peers = [[gid, await self.controller.directory.addresses(gid)] for gid in sorted(state.members)]
             if not state.current.num and not peers:
                 peers = [list(item) for item in sorted(self._heard.items())]
             return [int(Code.OK), due, source, peers, nameless]
@@ -555,12 +559,12 @@ class ControllerService:
 
     async def _identify(self, deadline_s: float) -> list[Any]:
         """A group gets its identity with its first shard. These are left: those of an upgrade, a rebuild or a restore."""
-        if nameless := await self.controller.nameless():
-            await with_each(nameless, lambda gid: self.controller.identify(gid, deadline_s))
+        if nameless := await self.controller.directory.nameless():
+            await with_each(nameless, lambda gid: self.controller.directory.identify(gid, deadline_s))
         return [int(Code.OK)]
 
     async def _clean(self, current: int | None) -> list[Any]:
-        clean = await self.controller.clean(current)
+        clean = await self.controller.cleaner.clean(current)
         self._pause_s = CLEAN_S if clean else min(2 * self._pause_s, CLEAN_MAX_S)
         return [int(Code.OK), clean]
 
@@ -576,7 +580,7 @@ class ControllerService:
             waiting.reply(reply)
         sent = decode_reply(reply, 1)
         if sent.code is Code.OK:  # the client does not wait for the cleanup
-            await self._guarded(partial(self.controller.clean, number_of(sent), after_change=True), _CLEAN)
+            await self._guarded(partial(self.controller.cleaner.clean, number_of(sent), after_change=True), _CLEAN)
         return sent.code is not Code.MAYBE
 
     async def _carry_out(self, request: Call) -> list[Any]:
@@ -584,7 +588,7 @@ class ControllerService:
         match request.method:
             case Control.UPGRADE:
                 current = (await self.controller.init_controller()).current
-                await raise_cluster(self._level, await self.controller.groups(current), args[1])
+                await raise_cluster(self._level, await self.controller.directory.groups(current), args[1])
                 return [*await self._identify(GROUP_S), current.num]
             case Control.REBUILD:
                 rebuild = Rebuild(self.controller, args[1], self._heard, args[2], self._level)

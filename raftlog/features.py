@@ -25,7 +25,7 @@ AUTHORS: Final = 3
 """An operation in the log names who has sent it (`shardkv.raftlog.authors`)."""
 
 FLOORS: Final = 4
-"""A shard may have a floor of versions, so it can come back from an old copy (`shardkv.protocol.with_floor`)."""
+"""A shard may have a floor of versions, so it can come back from an old copy (`shardkv.shard_copy.with_floor`)."""
 EXPIRY_STEPS: Final = 4
 """Transactions have `ExpireIfStep` and `ExpiryStep` (`shardkv.protocol`)."""
 MEMBER_CHANGES: Final = 4

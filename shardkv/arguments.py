@@ -10,17 +10,8 @@ from datetime import timedelta
 from typing import Any
 
 from shardkv.errors import Refused
-from shardkv.protocol import (
-    MAX_KEY_BYTES,
-    MAX_TTL_MS,
-    MAX_VALUE_BYTES,
-    Check,
-    Step,
-    Transact,
-    checked_int,
-    checked_key,
-    checked_value,
-)
+from shardkv.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES, checked_int, checked_key, checked_value
+from shardkv.protocol import Check, Step, Transact
 from shardkv.raftlog.codec import CodecError
 
 MAX_VERSION = (1 << 64) - 1

@@ -34,6 +34,7 @@ from shardkv.client.api import DEADLINE_S, Client, SyncClient, in_use, make_grou
 from shardkv.client.background import Background, closing
 from shardkv.client.loop import loop
 from shardkv.client.opening import only_async_with
+from shardkv.codes import MAX_REASON_CHARS, Code, error
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.peer.disk import STATE_STALL_S, open_shrunk, watch_disk
@@ -41,7 +42,7 @@ from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.kvsrv_direct import DirectKvServer
 from shardkv.peer.server import GroupServer
 from shardkv.places import MANIFEST_FILE
-from shardkv.protocol import MAX_REASON_CHARS, Code, KeyCommand, Method, error
+from shardkv.protocol import KeyCommand, Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained, report
 from shardkv.raftlog.storage import format_of, mark_level

@@ -13,22 +13,19 @@ from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from shardkv.protocol import (
+from shardkv.limits import (
     COMMAND_BYTES_MAX,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
-    Field,
-    Method,
     checked_int,
     checked_key,
     checked_level,
     checked_num,
     checked_position,
     checked_shard,
-    number,
-    optional,
 )
+from shardkv.protocol import Field, Method, number, optional
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role

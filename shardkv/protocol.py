@@ -1,8 +1,8 @@
-"""The requests and replies of a group's peers, and the commands in its log: their numbers, limits and encoding.
+"""The requests to a group's peers, and the commands in its log: their numbers and encoding.
 
 docs/protocol.md has the arguments and replies of each method and command, and the order of the commands that move a shard.
 Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and levels come from
-there. `shardkv.replies` makes typed values of replies.
+there. `shardkv.limits` checks their fields. `shardkv.codes` has the codes of replies, and `shardkv.replies` decodes them.
 
 **The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
 level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES
@@ -11,17 +11,40 @@ and TICK: its callers must be able to do without.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, IntEnum, auto
-from operator import call, lt
+from operator import call
 from typing import Any, NamedTuple
 
-from shardkv.config import MAX_GID, MAX_NAME_BYTES, MAX_NUM, MAX_SERVERS, MAX_SHARDS
+from shardkv.config import MAX_GID, MAX_NUM, MAX_SHARDS
+from shardkv.limits import (
+    COMMAND_ITEMS,
+    INT64_MAX,
+    MAX_ENTRIES_BYTES,
+    MAX_KEY_BYTES,
+    MAX_STEPS,
+    MAX_TTL_MS,
+    TooLarge,
+    checked_addresses,
+    checked_bytes,
+    checked_int,
+    checked_key,
+    checked_level,
+    checked_num,
+    checked_position,
+    checked_shard,
+    checked_value,
+    checked_version,
+)
 from shardkv.raftlog import features
-from shardkv.raftlog.codec import MAX_INT, CodecError, array, dumps, dumps_plain, loads, loads_stored, shown
-from shardkv.raftlog.types import FIRST_LEVEL, LEVEL, MAX_COMMAND_BYTES, MAX_ENTRY_BYTES
-
-# --- requests --------------------------------------------------------------------------------------------------------
+from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, shown
+from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.shard_copy import (
+    Summary,
+    first_count,
+    pack_summary,
+    unpack_summary,
+)
 
 
 class Method(IntEnum):
@@ -62,124 +85,6 @@ CONTROL_METHODS = range(32, 64)
 
 VERSION = 1
 
-MAX_KEY_BYTES = 400
-"""The longest key, in bytes. The empty key is allowed."""
-
-COMMAND_ITEMS = 4096
-"""The most CBOR items in a command. The longest has a list of addresses."""
-
-MAX_VALUE_BYTES = MAX_COMMAND_BYTES
-"""The largest value, in bytes. The client, the server and the state machine check it."""
-
-COMMAND_BYTES_MAX = MAX_ENTRY_BYTES - 256
-"""The longest command. An entry must have room for it and its numbers."""
-
-MAX_PAGE_BYTES = 1 << 20
-"""The most bytes in one reply to SCAN, READ_SHARD or GET_MANY. A single larger row is still sent."""
-
-MAX_PAGE_ROWS = 1000
-"""The most rows of a SCAN, and keys of a GET_MANY. To read that many takes about 2 ms. Others wait meanwhile."""
-
-MAX_COPY_ROWS = 2_000
-"""The most entries of a READ_SHARD, which only controllers send."""
-
-MAX_RESULT_BYTES = MAX_VALUE_BYTES + 1024
-"""The most bytes that a transaction returns. Each result counts 32 bytes more than its value."""
-
-MAX_WORK_BYTES = 4 << 20
-"""The most bytes that a transaction reads and writes."""
-
-MAX_STEPS = 512
-"""The most checks and steps of a transaction, all together."""
-
-MAX_TTL_MS = 1 << 50
-"""The longest time until a key expires: 35,000 years."""
-
-CLOCK_GAP_MS = 5000
-"""A time of day counts as a time of the group if the two clocks are at most so far apart, with the way of the command."""
-
-WATCH_S = 20.0
-"""How long a WATCH waits for a change."""
-
-MAX_ENTRIES_BYTES = MAX_VALUE_BYTES + 2048
-"""The largest `entries` of an INSTALL_CHUNK, in bytes."""
-
-
-# --- checks, all raise `CodecError` ----------------------------------------------------------------------------------
-
-
-class TooLarge(CodecError):
-    """A key, a value or a chunk is over its limit. The text says by how much. The reply to it is TOO_LARGE."""
-
-
-class KeysInSeveralShards(CodecError):
-    """The keys of a transaction are in several shards. The reply to it is SEVERAL_SHARDS."""
-
-
-def checked_key(key: Any) -> bytes:
-    """Return `key` if it is a valid key."""
-    if type(key) is not bytes:
-        raise CodecError(f"a key must be bytes, not {shown(key)}")
-    if len(key) > MAX_KEY_BYTES:
-        raise TooLarge(f"a key of {len(key)} bytes; at most {MAX_KEY_BYTES}")
-    return key
-
-
-def checked_value(value: Any) -> bytes:
-    """Return `value` if it is a valid value."""
-    if type(value) is not bytes:
-        raise CodecError(f"a value must be bytes, not {shown(value)}")
-    if len(value) > MAX_VALUE_BYTES:
-        raise TooLarge(f"a value of {len(value)} bytes; at most {MAX_VALUE_BYTES}")
-    return value
-
-
-def checked_int(value: Any, least: int, most: int, what: str) -> int:
-    """Return `value` if it is an integer from `least` to `most`. `what` names it in the error."""
-    if type(value) is not int or not least <= value <= most:
-        raise CodecError(f"{what} must be an integer in {least}..{most}, not {shown(value)}")
-    return value
-
-
-def _bytes(value: Any, most: int, what: str) -> bytes:
-    if type(value) is not bytes:
-        raise CodecError(f"{what} must be bytes, not {shown(value)}")
-    if len(value) > most:
-        raise TooLarge(f"{what} of {len(value)} bytes; at most {most}")
-    return value
-
-
-def _version(value: Any) -> int | None:
-    return None if value is None else checked_int(value, 0, (1 << 64) - 1, "a version")
-
-
-def checked_shard(value: Any) -> int:
-    """Return `value` if it can be the number of a shard."""
-    return checked_int(value, 0, MAX_SHARDS - 1, "a shard")
-
-
-def checked_num(value: Any) -> int:
-    """Return `value` if it can be the number of a configuration that moves shards."""
-    return checked_int(value, 1, MAX_NUM, "the number of a change")
-
-
-def checked_level(value: Any) -> int:
-    """Return `value` if it can be a level that a group is raised to, in this program or a later one."""
-    return checked_int(value, features.STORED_LEVELS, 1 << 16, "a level")
-
-
-def checked_position(value: Any) -> bytes:
-    """Return `value` if it can be a position among the entries of a shard."""
-    return _bytes(value, MAX_KEY_BYTES + 1, "a position")
-
-
-def checked_addresses(value: Any) -> tuple[str, ...]:
-    """Return `value` as the addresses of a group."""
-    found = tuple(array(value))
-    if len(found) > MAX_SERVERS or any(type(a) is not str or len(a) > MAX_NAME_BYTES for a in found):
-        raise CodecError(f"a group has at most {MAX_SERVERS} addresses, all text; not {shown(value)}")
-    return found
-
 
 # --- commands --------------------------------------------------------------------------------------------------------
 
@@ -202,87 +107,6 @@ class Tag(IntEnum):
     LIST_SHARDS = 30
     IDENTIFY = 31
     FOR_GROUP = 32
-
-
-class Summary(NamedTuple):
-    """What a frozen shard contains. The source sends it, and the target compares its copy with it.
-
-    `size` counts the bytes of all keys and values. `hash` and `session_hash` are sums over all rows and all sessions,
-    so they do not depend on the order. `changes`, `removed`, `time_ms` and `floor` are those of the shard's record. `last` is
-    the last position, b"" if the shard is empty. Send it with `pack_summary`.
-    """
-
-    rows: int
-    size: int
-    hash: bytes
-    sessions: int
-    session_hash: bytes
-    tick: int
-    horizon: int
-    changes: int
-    removed: int
-    time_ms: int
-    last: bytes
-    floor: int = 0
-
-
-EMPTY_SUMMARY = Summary(0, 0, bytes(16), 0, bytes(16), 0, 0, 0, 0, 0, b"")
-"""The summary of a shard that nobody ever wrote to."""
-
-_TICK_BITS = 40
-
-
-def first_count(num: int) -> int:
-    """A number above all ticks and change numbers that a shard can have reached before configuration `num`."""
-    return 0 if num == 1 else num << _TICK_BITS
-
-
-def continues(before: int, after: int) -> bool:
-    """Whether a shard has come from one change number to the other by ordinary changes, without `first_count`."""
-    return before <= after and before >> _TICK_BITS == after >> _TICK_BITS
-
-
-def summary_without_source(num: int) -> Summary:
-    """The summary with which change `num` creates a shard that has no source.
-
-    The shard may have existed before, and clients may repeat writes from that time. So its ticks start at `num` *
-    2^40, which is above all earlier ticks, and its sessions count as expired. A repeated write is then refused
-    instead of applied again. The changes
-    start there, too, so that no old version fits a new key. For change 1 there was no earlier time, so all start at 0.
-    """
-    count = first_count(num)
-    return EMPTY_SUMMARY._replace(tick=count, horizon=count, changes=count, removed=count)
-
-
-def with_floor(summary: Summary, floor: int) -> Summary:
-    """The summary with which a shard comes back from an old copy, without its sessions. It needs level 4.
-
-    The shard has gone on since the copy was made. `floor` must be above all versions and ticks that it has reached:
-    `first_count(num)` is, for the change `num` that brings it back. The keys keep their versions, and the next write of
-    each gets one above the floor. Watches reset, and writes that clients repeat from before are refused.
-    """
-    floor = max(floor, summary.changes, summary.tick, summary.floor)
-    rows = summary._replace(sessions=0, session_hash=bytes(16))
-    return rows._replace(tick=floor, horizon=floor, changes=floor, removed=floor, floor=floor)
-
-
-def pack_summary(summary: Summary) -> list[Any]:
-    """The summary as an array. Without a floor it has 11 items, as the programs before level 4 need."""
-    items: list[Any] = list(summary)
-    return items if summary.floor else items[:-1]
-
-
-def unpack_summary(value: Any) -> Summary:
-    """Decode a summary. Raises `CodecError`."""
-    items, floor = (value[:11], value[11]) if len(array(value)) == 12 else (value, 0)
-    rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, last = array(items, 11)
-    for number in (rows, size, sessions, tick, horizon, changes, removed, time_ms, floor):
-        checked_int(number, 0, _INT64_MAX, "a number of a summary")
-    for found in (digest, session_digest):
-        if type(found) is not bytes or len(found) != 16:
-            raise CodecError(f"a hash must be 16 bytes, not {shown(found)}")
-    at = checked_position(last)
-    return Summary(rows, size, digest, sessions, session_digest, tick, horizon, changes, removed, time_ms, at, floor)
 
 
 class Put(NamedTuple):
@@ -559,23 +383,23 @@ def _ttl(least: int) -> Field:
 
 
 def _chunk(value: Any) -> bytes:
-    return _bytes(value, MAX_ENTRIES_BYTES, "a chunk")
+    return checked_bytes(value, MAX_ENTRIES_BYTES, "a chunk")
 
 
 def checked_identity(value: Any) -> int:
     """Return `value` if it can be the identity of a group."""
-    return checked_int(value, 1, _INT64_MAX, "an identity")
+    return checked_int(value, 1, INT64_MAX, "an identity")
 
 
 def _shards(value: Any) -> bytes:
-    if len(_bytes(value, 2 * MAX_SHARDS, "a list of shards")) % 2:
+    if len(checked_bytes(value, 2 * MAX_SHARDS, "a list of shards")) % 2:
         raise CodecError("a list of shards has two bytes for each")
     return bytes(value)
 
 
 def _check(value: Any) -> Check:
     key, version, wanted = array(value, 3)
-    return Check(checked_key(key), _version(version), None if wanted is None else checked_value(wanted))
+    return Check(checked_key(key), checked_version(version), None if wanted is None else checked_value(wanted))
 
 
 def _step(value: Any) -> Step:
@@ -614,13 +438,12 @@ def _table(*kinds: Kind) -> dict[type, Kind]:
     return {kind.cls: kind for kind in kinds}
 
 
-_INT64_MAX = MAX_INT - 1
 _SHARD_AND_NUM = (checked_shard, checked_num)
 _CONTROLLERS = Sender.CONTROLLERS
 
 COMMANDS = _table(
-    Kind(Put, Tag.PUT, (checked_key, checked_value, _version), light=True),
-    Kind(Delete, Tag.DELETE, (checked_key, _version), grows=_never, light=True),
+    Kind(Put, Tag.PUT, (checked_key, checked_value, checked_version), light=True),
+    Kind(Delete, Tag.DELETE, (checked_key, checked_version), grows=_never, light=True),
     Kind(
         Transact,
         Tag.TRANSACT,
@@ -667,7 +490,7 @@ STEPS = _table(
     Kind(GetStep, 1, (checked_key,), result=list, writes=_never),
     Kind(SetStep, 2, (checked_key, checked_value, optional(_ttl(KEEP_TTL)))),
     Kind(DeleteStep, 3, (checked_key,), grows=_never, writes=bool),
-    Kind(AddStep, 4, (checked_key, number(-1 - _INT64_MAX, _INT64_MAX, "an amount"))),
+    Kind(AddStep, 4, (checked_key, number(-1 - INT64_MAX, INT64_MAX, "an amount"))),
     Kind(AppendStep, 5, (checked_key, checked_value)),
     Kind(ExpireStep, 6, (checked_key, optional(_ttl(0))), grows=_never, result=bool, writes=bool),
     Kind(
@@ -685,7 +508,7 @@ STEPS = _table(
         (
             checked_key,
             _ttl(0),
-            optional(number(0, _INT64_MAX, "a time of day, in ms,")),
+            optional(number(0, INT64_MAX, "a time of day, in ms,")),
             number(0, 15, "the conditions of an expiry"),
             optional(checked_value),
         ),
@@ -746,7 +569,7 @@ def grows(data: bytes) -> bool:
 
 # --- encoding and decoding -------------------------------------------------------------------------------------------
 
-MAX_EPOCH = _INT64_MAX
+MAX_EPOCH = INT64_MAX
 _IN_EPOCH = dumps([int(Tag.IN_EPOCH), bytes(8), None])[:-9]
 _FOR_GROUP = dumps([int(Tag.FOR_GROUP), bytes(8), None])[:-9]
 _HEAD_BYTES = 32
@@ -876,120 +699,3 @@ def _made(kind: Kind, items: list[Any]) -> Any:
     if kind.together is not None:
         kind.together(*items)
     return tuple.__new__(kind.cls, map(call, kind.fields, items))
-
-
-def encode_entries(entries: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """The entries of a chunk, (position, payload) pairs, as bytes."""
-    return dumps([item for entry in entries for item in entry]) if entries else b""
-
-
-def split_entries(data: bytes) -> tuple[list[bytes], list[bytes]]:
-    """The positions and the payloads of a chunk. Raises `CodecError`, also if the positions do not ascend."""
-    items = array(loads_stored(data)) if data else []
-    if len(items) % 2 or set(map(type, items)) - {bytes}:
-        raise CodecError("a chunk must be an array of positions and payloads")
-    positions = items[::2]
-    if not all(map(lt, [b"", *positions], positions)):
-        raise CodecError("the positions of a chunk do not ascend")
-    return positions, items[1::2]
-
-
-def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
-    """The inverse of `encode_entries`. Raises as `split_entries`."""
-    positions, payloads = split_entries(data)
-    return list(zip(positions, payloads, strict=True))
-
-
-# --- replies ---------------------------------------------------------------------------------------------------------
-
-MAX_REASON_CHARS = 200
-"""The longest reason in a reply, in characters."""
-
-
-class Code(IntEnum):
-    """The first item of a reply. Each text begins with the fields that follow the code."""
-
-    OK = 0
-    """The fields depend on the method and the command; see docs/protocol.md."""
-    NO_KEY = 1
-    """[] The key is missing."""
-    VERSION = 2
-    """[current version] The key has another version. Nothing was changed."""
-    WRONG_GROUP = 3
-    """[num, gid | null, [address ...] | null] As of configuration `num`, this group does not serve the shard. It went
-    to group `gid`."""
-    NOT_LEADER = 4
-    """[peer | null, address | null] This peer does not lead, and has not taken the request. The fields name the
-    leader if it is known."""
-    MAYBE = 5
-    """[why] The outcome is unknown: the write may have taken effect, or may still do so."""
-    SESSION_EXPIRED = 6
-    """[] No effect. The session is gone, and `as_of` is too old to tell whether the write was applied before."""
-    STALE = 7
-    """[num] No effect. The shard has already seen this greater `num`."""
-    GONE = 8
-    """[] The shard was frozen and deleted here under the same `num`."""
-    REFUSED = 9
-    """[why] No effect. This is not allowed in the present state."""
-    TOO_LARGE = 10
-    """[why] No effect. Something is over a limit."""
-    NO_SPACE = 11
-    """[] No effect. The disks are short of space, here or at too many other peers. Deletes are still accepted."""
-    BAD_REQUEST = 12
-    """[why] No effect. The request or command does not have this format."""
-    RESUME = 13
-    """[position] The copy continues after this position. Send the entries that follow it."""
-    INSTALLED = 14
-    """[] The shard is already installed under this `num`. There is nothing more to send."""
-    NOT_YET = 15
-    """[num] This peer has not applied a freeze with this `num` yet. Ask another peer, or ask later."""
-    LATER = 16
-    """[] No effect. The peer has too much to do, or this reply to GET_MANY would be too large. Ask again."""
-    DENIED = 17
-    """[why] No effect. The caller's token does not allow this."""
-    NOT_A_NUMBER = 18
-    """[why] No effect. A transaction adds to a value that is not an integer of 64 bits, or the sum is none."""
-    SEVERAL_SHARDS = 19
-    """[why] No effect. The keys of a transaction are in several shards."""
-    BEHIND = 20
-    """[position] A WATCH cannot continue after its position. The present one is `position`. Read the keys again."""
-
-
-ERROR_FIELDS: dict[Code, int] = {
-    Code.NO_KEY: 0,
-    Code.VERSION: 1,
-    Code.WRONG_GROUP: 3,
-    Code.NOT_LEADER: 2,
-    Code.MAYBE: 1,
-    Code.SESSION_EXPIRED: 0,
-    Code.STALE: 1,
-    Code.GONE: 0,
-    Code.REFUSED: 1,
-    Code.TOO_LARGE: 1,
-    Code.NO_SPACE: 0,
-    Code.BAD_REQUEST: 1,
-    Code.RESUME: 1,
-    Code.INSTALLED: 0,
-    Code.NOT_YET: 1,
-    Code.LATER: 0,
-    Code.DENIED: 1,
-    Code.NOT_A_NUMBER: 1,
-    Code.SEVERAL_SHARDS: 1,
-    Code.BEHIND: 1,
-}
-"""How many fields each reply has that is not OK."""
-
-WOULD_HAVE = " would have "
-"""In the text of TOO_LARGE if a step would make a value too long. Logs and sessions have these words, so they stay."""
-
-
-def error(code: Code, *fields: Any) -> list[Any]:
-    """The array of a reply that is not OK."""
-    assert len(fields) == ERROR_FIELDS[code], f"{code.name} has {ERROR_FIELDS[code]} fields, not {len(fields)}"
-    return [int(code), *fields]
-
-
-def bad_request(problem: BaseException) -> list[Any]:
-    """The reply to a request that could not be decoded: TOO_LARGE, SEVERAL_SHARDS or BAD_REQUEST, with the reason."""
-    codes: dict[type, Code] = {TooLarge: Code.TOO_LARGE, KeysInSeveralShards: Code.SEVERAL_SHARDS}
-    return error(codes.get(type(problem), Code.BAD_REQUEST), str(problem)[:MAX_REASON_CHARS])

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from shardkv.protocol import MAX_KEY_BYTES, MAX_STEPS, STEPS, SetStep, Tag, Transact
+from shardkv.limits import MAX_KEY_BYTES, MAX_STEPS
+from shardkv.protocol import STEPS, SetStep, Tag, Transact
 from shardkv.raftlog.codec import dumps, head, read_head
 
 _BEGIN = dumps([int(Tag.TRANSACT), [], None, None])[:-2]

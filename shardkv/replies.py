@@ -14,31 +14,22 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from shardkv.codes import ERROR_FIELDS, MAX_REASON_CHARS, Code
 from shardkv.config import MAX_GID, MAX_NUM
-from shardkv.protocol import (
-    COMMANDS,
-    ERROR_FIELDS,
+from shardkv.limits import (
     MAX_KEY_BYTES,
-    MAX_REASON_CHARS,
     MAX_VALUE_BYTES,
-    STEPS,
-    Code,
-    Command,
-    GetStep,
-    Method,
-    Step,
-    Summary,
-    Transact,
     checked_addresses,
     checked_int,
     checked_key,
     checked_position,
     checked_shard,
     checked_value,
-    unpack_summary,
 )
+from shardkv.protocol import COMMANDS, STEPS, Command, GetStep, Method, Step, Transact
 from shardkv.raftlog.codec import CodecError, array, loads, shown
 from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.shard_copy import Summary, unpack_summary
 
 _CODES = {int(code): code for code in Code}
 _OK = Code.OK  # Python 3.11 takes long to find the member of an enum

@@ -14,6 +14,8 @@ LAYERS = {
         "user_files",
         "version errors systems places",
         "config compiled",
+        "limits",
+        "codes shard_copy",
         "protocol",
         "arguments failures methods put_batches replies",
         "txn",

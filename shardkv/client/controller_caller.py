@@ -21,9 +21,10 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller
 from shardkv.client.router import FRESH_S, QUERY, QUERY_FIELDS, Router, Routing, routing_of
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.places import Contacts
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.replies import code_in, controllers_in, decode_reply, leader_in, reply_array

@@ -32,16 +32,9 @@ from shardkv.client.router import (
 from shardkv.client.scan import page_args, page_in
 from shardkv.client.session import ClientSession, ShardSession, Write, encoded, get_result, result_of
 from shardkv.client.write_order import WriteOrder
+from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import (
-    Check,
-    Code,
-    Delete,
-    KeyCommand,
-    Method,
-    Put,
-    Transact,
-)
+from shardkv.protocol import Check, Delete, KeyCommand, Method, Put, Transact
 from shardkv.replies import (
     Page,
     Reply,

@@ -23,8 +23,9 @@ from typing import Any, NamedTuple
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, StillOut, TooLong, TurnedAway, WrongServer
 from shardkv.replies import code_in, leader_in, reason_in, reply_array

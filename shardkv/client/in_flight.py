@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.errors import KvError, Maybe, Unavailable
-from shardkv.protocol import MAX_PAGE_BYTES
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.window import FIRST_PAGE_BYTES, QUEUE_S, Window, noting_slow_bytes
 
 CALLS_AT_ONCE = 64

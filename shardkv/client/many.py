@@ -30,9 +30,10 @@ from shardkv.client.first_attempt import REQUEST_BYTES, FirstAttempts, ReadReque
 from shardkv.client.in_flight import BYTES_AT_ONCE, CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.session import encoded, get_result, read_result
+from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
-from shardkv.protocol import Code, KeyCommand, Method, Put, SetStep, Transact
+from shardkv.protocol import KeyCommand, Method, Put, SetStep, Transact
 from shardkv.put_batches import encode_puts
 from shardkv.replies import Reply, Versioned, gets_of, number_of, versions_of
 

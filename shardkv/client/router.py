@@ -30,9 +30,10 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import ATTEMPT_S, Begun, GroupCaller, another_format, next_attempt_s
+from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.errors import Maybe, Refused
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of

@@ -16,7 +16,8 @@ from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
 from shardkv.client.session import read_result
 from shardkv.errors import KvError
-from shardkv.protocol import MAX_PAGE_ROWS, Method
+from shardkv.limits import MAX_PAGE_ROWS
+from shardkv.protocol import Method
 from shardkv.replies import Page, Reply, Row, page_of
 
 MERGE_ROWS, SHARD_ROWS = 16_384, 64

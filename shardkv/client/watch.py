@@ -25,8 +25,10 @@ import trio
 from shardkv.client.group_caller import GroupCaller, another_format
 from shardkv.client.scan import PageReader, Scan
 from shardkv.client.session import failure_of, read_result
+from shardkv.codes import Code
 from shardkv.errors import Maybe, Unavailable
-from shardkv.protocol import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S, Code, Method, continues
+from shardkv.limits import MAX_KEY_BYTES, MAX_PAGE_ROWS, WATCH_S
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import (
     OK_FIELDS,
@@ -39,6 +41,7 @@ from shardkv.replies import (
     decode_reply,
     number_of,
 )
+from shardkv.shard_copy import continues
 from shardkv.store.records import prefix_stop
 
 ASK_AGAIN_S = WATCH_S + 5.0

@@ -24,7 +24,9 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Any
 
+from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
+from shardkv.limits import checked_int
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import ANOTHER_GROUP, Control, VersionedMachine
 from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
@@ -44,7 +46,6 @@ from shardkv.machine.shards import (
 )
 from shardkv.protocol import (
     MAX_EPOCH,
-    Code,
     DeleteShard,
     Freeze,
     Identify,
@@ -52,17 +53,12 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     Revoke,
-    Summary,
-    bad_request,
     checked_identity,
-    checked_int,
-    error,
-    first_count,
-    pack_summary,
 )
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.machine import mypyc_attr
+from shardkv.shard_copy import Summary, first_count, pack_summary
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 

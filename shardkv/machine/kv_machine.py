@@ -17,15 +17,14 @@ from hashlib import blake2b
 from itertools import accumulate
 from typing import Any, NamedTuple
 
+from shardkv.codes import Code, bad_request, error
 from shardkv.config import shard_of
+from shardkv.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
 from shardkv.machine import reasons, versioned
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
     COMMANDS,
-    MAX_PAGE_BYTES,
-    MAX_PAGE_ROWS,
-    Code,
     Command,
     DeleteShard,
     Expire,
@@ -36,7 +35,6 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     KeyCommand,
-    KeysInSeveralShards,
     ListShards,
     Method,
     Put,
@@ -45,11 +43,8 @@ from shardkv.protocol import (
     Sender,
     Tag,
     Transact,
-    bad_request,
-    checked_shard,
     decode_command,
     encode_command,
-    error,
     grows,
     level_of,
     meant_for,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
-from shardkv.protocol import WOULD_HAVE, Code, error
+from shardkv.codes import WOULD_HAVE, Code, error
 from shardkv.raftlog.codec import dumps, loads_stored
 
 

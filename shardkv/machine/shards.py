@@ -219,7 +219,7 @@ class ShardRecord(NamedTuple):
 
     These numbers move with the shard and never fall: `changes` counts the changes of keys, and `removed` is the number
     of the last change that removed one. `time_ms` is the latest time by which keys of this shard have expired. `floor` is
-    0 unless the shard has come back from an old copy: each write gets a version above it (`shardkv.protocol.with_floor`).
+    0 unless the shard has come back from an old copy: each write gets a version above it (`shardkv.shard_copy.with_floor`).
 
     The shard's time is the group's time plus `ahead_ms`, which may be negative. When a shard moves, its time runs on from
     where it was, whatever the time of the other group is. So nothing expires early.

@@ -29,26 +29,28 @@ from itertools import islice
 from struct import Struct
 from typing import Any, NamedTuple
 
-from shardkv.machine.reasons import Reason, impossible
-from shardkv.machine.shards import ShardRecord, scope_of
-from shardkv.machine.watches import RecentKeys
-from shardkv.protocol import (
+from shardkv.codes import Code
+from shardkv.limits import (
     CLOCK_GAP_MS,
-    IF_EARLIER,
-    IF_EXPIRING,
-    IF_LASTING,
-    IF_LATER,
-    KEEP_TTL,
     MAX_KEY_BYTES,
     MAX_PAGE_BYTES,
     MAX_PAGE_ROWS,
     MAX_RESULT_BYTES,
     MAX_VALUE_BYTES,
     MAX_WORK_BYTES,
+)
+from shardkv.machine.reasons import Reason, impossible
+from shardkv.machine.shards import ShardRecord, scope_of
+from shardkv.machine.watches import RecentKeys
+from shardkv.protocol import (
+    IF_EARLIER,
+    IF_EXPIRING,
+    IF_LASTING,
+    IF_LATER,
+    KEEP_TTL,
     AddStep,
     AppendStep,
     Check,
-    Code,
     Delete,
     DeleteStep,
     ExpireIfStep,

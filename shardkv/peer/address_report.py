@@ -13,6 +13,7 @@ import trio
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import MEMBERS, REPORT
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.calls import Call, refuse_unknown
 from shardkv.peer.members import ANSWER_S
@@ -20,7 +21,7 @@ from shardkv.peer.replica import Replica
 from shardkv.peer.shard_check import compare_shards
 from shardkv.peer.standing import OwnPast, past_of
 from shardkv.places import peer_name
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import CallFailed

@@ -10,11 +10,12 @@ from typing import Any, cast
 
 import trio
 
+from shardkv.codes import Code, error
 from shardkv.peer.calls import Call
 from shardkv.peer.disk_views import DiskViews
 from shardkv.peer.replica import Replica
 from shardkv.peer.status import BriefStatus, HostStatus, Levels, PeerInfo, PeerStatus, PortStatus
-from shardkv.protocol import Code, Method, error
+from shardkv.protocol import Method
 from shardkv.raftlog.levels import Level, NotRaised
 from shardkv.raftlog.member_changes import add_member, remove_member
 from shardkv.raftlog.membership import admit_replacement

@@ -14,10 +14,10 @@ from typing import Any
 
 import trio
 
+from shardkv.codes import Code, bad_request, error
 from shardkv.errors import Refused
 from shardkv.failures import Log, contain
 from shardkv.methods import Methods, Row
-from shardkv.protocol import Code, bad_request, error
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import Caller, ReplicatedStateMachine
 from shardkv.raftlog.net.access import Role

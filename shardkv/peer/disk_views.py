@@ -28,8 +28,8 @@ from pathlib import Path
 
 import trio
 
+from shardkv.codes import Code, bad_request, error
 from shardkv.peer.calls import Call
-from shardkv.protocol import Code, bad_request, error
 from shardkv.raftlog.codec import CodecError
 
 PAGE_BYTES = 64 << 10

@@ -36,7 +36,8 @@ from shardkv.peer.tokens import TokenWatch
 from shardkv.raftlog.authors import OPERATOR, PEER
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address, CannotListen, address_text
-from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
+from shardkv.raftlog.net.server_limits import ServerLimits
+from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.store.engine import CorruptRecord, ReadTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 

@@ -12,22 +12,14 @@ from struct import Struct
 from typing import Any, Literal, cast
 
 from shardkv.client.loop import soon_here
+from shardkv.codes import Code
+from shardkv.limits import COMMAND_BYTES_MAX
 from shardkv.machine import reasons, versioned
 from shardkv.machine.kv_machine import DUE, KvMachine
 from shardkv.machine.shards import State, scope_of
 from shardkv.machine.watches import RecentKeys, Watchers
 from shardkv.peer.kvsrv import WRITE, KvServer
-from shardkv.protocol import (
-    COMMAND_BYTES_MAX,
-    Code,
-    Expire,
-    KeyCommand,
-    Method,
-    Transact,
-    decode_command,
-    encode_command,
-    level_of,
-)
+from shardkv.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.group_clock import WITH_A_COMMIT
 from shardkv.raftlog.machine import Alarm

@@ -15,9 +15,11 @@ from typing import Any
 import trio
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
+from shardkv.limits import checked_int
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Code, Method, checked_int
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, pack_membership, unpack_log_id, unpack_membership
 from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import CallFailed, RpcClient

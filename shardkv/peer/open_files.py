@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.raftlog.net.server_limits import ServerLimits
 
 OWN_FILES = 64
 """What a peer needs beside the connections at its ports: databases, pipes, monitors, and the connections that it makes."""

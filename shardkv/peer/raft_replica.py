@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.peer.address_book import MemberWatch
@@ -27,7 +28,7 @@ from shardkv.peer.members import GroupMembers, decode_members
 from shardkv.peer.replica import ConfigOf, Event, Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig, slowed
 from shardkv.raftlog.integrity import ACCEPT_LOSS, Scrub, fork_error

@@ -17,19 +17,14 @@ from typing import Any
 import trio
 
 from shardkv.client.rest import REST_BYTES
+from shardkv.codes import Code, error
 from shardkv.failures import Log
+from shardkv.limits import WATCH_S
 from shardkv.machine.kv_machine import DUE, VersionedMachine
 from shardkv.machine.watches import Waiting, Watch, Watchers
 from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.calls import Call, Checker, refuse_unknown
-from shardkv.protocol import (
-    WATCH_S,
-    Code,
-    Expire,
-    Method,
-    encode_command,
-    error,
-)
+from shardkv.protocol import Expire, Method, encode_command
 from shardkv.raftlog.authors import ANYBODY, own
 from shardkv.raftlog.machine import (
     Applied,

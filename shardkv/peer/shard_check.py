@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from shardkv.client.controller_caller import ControllerCaller
 from shardkv.client.router import QUERY, QUERY_FIELDS, routing_of
+from shardkv.codes import Code
 from shardkv.errors import Refused
-from shardkv.protocol import Code
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import code_in, decode_reply
 from shardkv.store.engine import FormatMismatch

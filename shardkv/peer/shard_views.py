@@ -15,18 +15,14 @@ from typing import Any
 
 import trio
 
+from shardkv.codes import Code, bad_request, error
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import wrong_group
 from shardkv.machine.pages import ROW, read_page
 from shardkv.machine.shards import ShardRecord, State, scope_of
 from shardkv.peer.calls import Call
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import (
-    Code,
-    Method,
-    bad_request,
-    error,
-)
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import NotLeader
 from shardkv.raftlog.node import Node

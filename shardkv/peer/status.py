@@ -8,7 +8,7 @@ or [term, index].
 from enum import StrEnum
 from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
-from shardkv.protocol import Code
+from shardkv.codes import Code
 
 WRITES_LOST = "writes may be lost"
 """How the health of a peer begins that has seen its group contradict its own history."""

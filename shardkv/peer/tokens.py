@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import trio
 
 from shardkv.errors import Refused, Unavailable
+from shardkv.limits import checked_int
 from shardkv.peer.status import UNHEARD_S
-from shardkv.protocol import checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
 from shardkv.replies import Reply

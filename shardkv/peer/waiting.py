@@ -13,11 +13,12 @@ from typing import Any
 import trio
 
 from shardkv.client.router import STANDING
+from shardkv.codes import Code, error
 from shardkv.peer.host import access_of, listen
 from shardkv.peer.metrics import ProbeServer
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Code, Method, error
+from shardkv.protocol import Method
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.net.tcp_server import TcpServer

@@ -8,7 +8,7 @@ jobs          how a client does actions
 patterns      of KEYS and SCAN
 calls         the commands on all keys
 protocol      RESP2 and RESP3, without I/O
-connection    one connection and its limits
+connection    one connection and its limits; `connection_commands` has PING, CLIENT and the like
 multi         MULTI, EXEC and WATCH
 server        the port
 """

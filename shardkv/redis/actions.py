@@ -14,15 +14,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from shardkv.errors import KvError, Maybe, NotANumber, Refused, SeveralShards, Unavailable
-from shardkv.protocol import (
-    COMMAND_ITEMS,
-    MAX_STEPS,
-    Method,
-    Put,
-    SetStep,
-    Step,
-    Transact,
-)
+from shardkv.limits import COMMAND_ITEMS, MAX_STEPS
+from shardkv.protocol import Method, Put, SetStep, Step, Transact
 from shardkv.raftlog.net.access import Role
 from shardkv.replies import StepResult, TxnOutcome
 

@@ -14,18 +14,9 @@ from shardkv.client.api import Client
 from shardkv.client.in_flight import call_each
 from shardkv.client.session import read_result
 from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.limits import MAX_KEY_BYTES, MAX_STEPS, MAX_TTL_MS
 from shardkv.machine.shards import State
-from shardkv.protocol import (
-    MAX_KEY_BYTES,
-    MAX_STEPS,
-    MAX_TTL_MS,
-    Check,
-    DeleteStep,
-    ExpireStep,
-    GetStep,
-    Method,
-    Transact,
-)
+from shardkv.protocol import Check, DeleteStep, ExpireStep, GetStep, Method, Transact
 from shardkv.raftlog.net.access import Role
 from shardkv.redis.actions import (
     ANY,

@@ -9,15 +9,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from shardkv.limits import CLOCK_GAP_MS, MAX_STEPS, MAX_TTL_MS
 from shardkv.protocol import (
-    CLOCK_GAP_MS,
     IF_EARLIER,
     IF_EXPIRING,
     IF_LASTING,
     IF_LATER,
     KEEP_TTL,
-    MAX_STEPS,
-    MAX_TTL_MS,
     AddStep,
     AppendStep,
     Check,

@@ -7,7 +7,8 @@ from functools import partial
 from typing import Any
 
 from shardkv.client.api import Client
-from shardkv.protocol import MAX_STEPS, Transact
+from shardkv.limits import MAX_STEPS
+from shardkv.protocol import Transact
 from shardkv.redis.actions import Action, Queued, RedisError, Results, Unsupported, answers, size_of
 from shardkv.redis.connection import Connection
 from shardkv.redis.databases import in_database, prefix_of, selected

@@ -32,22 +32,23 @@ import trio
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.router import Router
+from shardkv.codes import Code
 from shardkv.errors import KvError, Maybe
 from shardkv.failures import contain
-from shardkv.protocol import MAX_PAGE_ROWS, MAX_STEPS, Check, Code, Method, Put, Step, Transact, encode_command
+from shardkv.limits import MAX_PAGE_ROWS, MAX_STEPS
+from shardkv.protocol import Check, Method, Put, Step, Transact, encode_command
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.address import Address
 from shardkv.raftlog.net.base import RequestSink
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, Troubles, tune
-from shardkv.raftlog.net.tcp_server import ServerLimits
 from shardkv.raftlog.types import LEVEL
 from shardkv.redis import multi
 from shardkv.redis.actions import (
     ANY,
     SYNTAX,
     TOO_MANY_STEPS,
-    WORD_BYTES,
     Action,
     Entry,
     Queued,
@@ -60,12 +61,20 @@ from shardkv.redis.actions import (
     loudly,
     size_of,
     split,
-    wrong_number,
 )
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
 from shardkv.redis.connection import READABLE, TOGETHER, TOGETHER_BYTES, WRITABLE, Connection, Kept, Unread
-from shardkv.redis.databases import DATABASES, in_database, prefix_of
+from shardkv.redis.connection_commands import (
+    client_command,
+    config_command,
+    end_connection,
+    ping,
+    script_command,
+    set_name,
+    too_long,
+)
+from shardkv.redis.databases import in_database, prefix_of
 from shardkv.redis.jobs import STEPS_TOGETHER, Job, ReplyTooLarge
 from shardkv.redis.protocol import COMMAND_BYTES, TOO_LONG, encode
 from shardkv.redis.scripts import EXTEND, SCRIPTS, script_of
@@ -97,8 +106,6 @@ STALLED_S = 2.0
 """While too many replies are unread, a client must read or send something in each such time."""
 TOKENS_S = 1.0
 """How often to look for connections whose token was removed."""
-NAME_BYTES = 1024
-"""The longest name that a client may give itself."""
 VERSION = b"7.2.0"
 """The version of Redis whose commands these are. Some clients look at it."""
 
@@ -561,16 +568,16 @@ class RedisServer:
         return {
             b"AUTH": Entry(self._auth, 1, 2, anybody),
             b"HELLO": Entry(self._hello, 0, 7, anybody),
-            b"QUIT": Entry(_quit, 0, ANY, anybody),
-            b"PING": Entry(_ping, 0, ANY, read),
+            b"QUIT": Entry(end_connection, 0, ANY, anybody),
+            b"PING": Entry(ping, 0, ANY, read),
             b"ECHO": Entry(lambda _, word: word, 1, 1, read),
             b"SELECT": Entry(multi.select, 1, 1, read),
             b"TIME": Entry(lambda _: [b"%d" % part for part in divmod(1000 * wall_ms(), 1_000_000)], 0, 0, read),
-            b"CLIENT": Entry(_client, 1, ANY, read),
+            b"CLIENT": Entry(client_command, 1, ANY, read),
             b"COMMAND": Entry(self._command, 0, ANY, read),
-            b"CONFIG": Entry(_config, 1, ANY, read),
+            b"CONFIG": Entry(config_command, 1, ANY, read),
             b"INFO": Entry(self._info, 0, ANY, read),
-            b"SCRIPT": Entry(_script, 1, ANY, read),
+            b"SCRIPT": Entry(script_command, 1, ANY, read),
             b"EVAL": Entry(lambda caller, text, *words: self._run(caller, script_of(text), *words), 2, ANY, write),
             b"EVALSHA": Entry(self._run, 2, ANY, write),
             b"MULTI": Entry(multi.begin, 0, 0, read),
@@ -578,7 +585,7 @@ class RedisServer:
             b"DISCARD": Entry(multi.discard, 0, 0, read),
             b"WATCH": Entry(self._watch, 1, ANY, read),
             b"UNWATCH": Entry(multi.unwatch, 0, 0, read),
-            TOO_LONG: Entry(_too_long, 0, 0, read),
+            TOO_LONG: Entry(too_long, 0, 0, read),
         }
 
     def _auth(self, connection: Connection, *words: bytes) -> str:
@@ -627,7 +634,7 @@ class RedisServer:
                 self._auth(connection, *rest[1:3])
                 del rest[:3]
             elif rest[0].upper() == b"SETNAME" and len(rest) >= 2:
-                _name(connection, rest[1])
+                set_name(connection, rest[1])
                 del rest[:2]
             else:
                 raise RedisError(SYNTAX)
@@ -726,61 +733,3 @@ def _finish_actions(connection: Connection, actions: Sequence[Action], replies: 
     connection.finish(
         [loudly(reply) if action.loud else reply for action, reply in zip(actions, replies, strict=False)]
     )
-
-
-def _ping(_: Connection, *words: bytes) -> bytes | str:
-    if len(words) > 1:
-        raise wrong_number(b"PING")
-    return words[0] if words else "PONG"
-
-
-def _too_long(connection: Connection) -> str:
-    if connection.reader.was_dropped:
-        raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
-    most = connection.reader.limit_bytes / (1 << 20)
-    raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
-
-
-def _quit(connection: Connection, *_: bytes) -> str:
-    connection.ends = True
-    return "OK"
-
-
-def _name(connection: Connection, name: bytes) -> None:
-    if len(name) > NAME_BYTES:
-        raise RedisError(f"ERR a name has at most {NAME_BYTES} bytes")
-    connection.name = name
-
-
-def _client(connection: Connection, what: bytes, *words: bytes) -> Any:
-    match what.upper(), words:
-        case b"ID", ():
-            return connection.number
-        case b"GETNAME", ():
-            return connection.name or None
-        case b"SETNAME", (name,):
-            _name(connection, name)
-        case b"SETINFO" | b"NO-EVICT" | b"NO-TOUCH", _:
-            pass
-        case _:
-            raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")
-    return "OK"
-
-
-def _config(_: Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
-    """CONFIG GET: what redis-benchmark asks for."""
-    if what.upper() != b"GET":
-        raise RedisError("ERR the settings of a peer are in its settings file")
-    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"%d" % DATABASES}
-    return {name: value for name, value in known.items() if name in map(bytes.lower, names)}
-
-
-def _script(_: Connection, what: bytes, *words: bytes) -> Any:
-    match what.upper(), words:
-        case b"LOAD", (text,):
-            return script_of(text)
-        case b"EXISTS", _:
-            return [int(word.lower() in SCRIPTS) for word in words]
-        case b"FLUSH", _:
-            return "OK"
-    raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")

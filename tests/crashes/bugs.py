@@ -15,7 +15,7 @@ RECORD = "        decided = await self._record(change, change.config.keeping(old
 DELETE = "            tasks -= await self._do_tasks(tasks)\n"
 NOTE_FIRST = """\
             if cleanup.num < current and await self._put_cleanup(cleanup._replace(num=current), version):
-                cleanup, version = await self._read_cleanup()
+                cleanup, version = await self.read_cleanup()
 """
 
 BUGS = {
@@ -40,7 +40,7 @@ BUGS = {
         Mutant(
             "cleaned-before-delete",
             "the cleanup is noted as done before the old copies are deleted",
-            (Edit(CONTROLLER, DELETE, NOTE_FIRST + DELETE),),
+            (Edit("shardkv.ctrler.cleanup", DELETE, NOTE_FIRST + DELETE),),
         ),
     )
 }

@@ -15,7 +15,7 @@ import trio
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler.api import RequestState
 from shardkv.ctrler.config_store import CLEANED, unpack_cleanup
-from shardkv.ctrler.controller import server_names
+from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.service import _record, read_routing
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.raftlog.limits import NodeLimits

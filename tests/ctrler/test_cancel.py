@@ -98,7 +98,7 @@ def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: p
         assert (await controller.status()).left == {2: 2}  # what it has of the copies
         cluster.group(2).start()
         await cluster.group(2).wait_leader()
-        assert await controller.clean() and (await controller.status()).left == {}
+        assert await controller.cleaner.clean() and (await controller.status()).left == {}
         assert await controller.join({2: cluster._servers(2)}) == 4
         await serves_all(cluster)
 
@@ -180,7 +180,7 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
         with pytest.raises(Refused, match="change 2 was cancelled"), trio.fail_after(SILENCE_S + 15.0):
             await controller.join({2: cluster._servers(2)})
         await serves_all(cluster)
-        assert await controller.clean()
+        assert await controller.cleaner.clean()
 
     with_two_groups(body)
 
@@ -201,7 +201,7 @@ def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
         assert kept and (await controller.move(next(s for s in range(4) if s not in kept), 1)) == 4
         cluster.group(2).start()
         await cluster.group(2).wait_leader()
-        assert await controller.clean()
+        assert await controller.cleaner.clean()
         await serves_all(cluster)
         await controller.leave([2])
         await serves_all(cluster)
@@ -223,7 +223,7 @@ def test_a_change_finds_a_group_that_has_moved() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.join, {2: ("typo-0", "typo-1", "typo-2")})
             await trio.sleep(5.0)
-            await cluster._controller().controller.report(2, {name: name for name in cluster._servers(2)})
+            await cluster._controller().controller.directory.report(2, {name: name for name in cluster._servers(2)})
         await serves_all(cluster)
 
     with_two_groups(body)
@@ -297,9 +297,9 @@ def test_a_group_that_is_switched_off_holds_up_no_deletes_elsewhere() -> None:
         await controller.move(0, 2)
         status = await controller.status()
         assert status.cleaned == 5 and set(status.left) <= {3}
-        assert not await controller.clean()
-        await controller.forget(3)
-        assert await controller.clean() and (await controller.status()).left == {}
+        assert not await controller.cleaner.clean()
+        await controller.cleaner.forget(3)
+        assert await controller.cleaner.clean() and (await controller.status()).left == {}
 
     with_two_groups(body)
 

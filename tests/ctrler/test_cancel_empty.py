@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.controller import MOVES_AT_ONCE
 from shardkv.ctrler.moves import LOSS_S, UnexpectedReply
-from shardkv.protocol import Code, Install, encode_command, summary_without_source
+from shardkv.protocol import Install, encode_command
+from shardkv.shard_copy import summary_without_source
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
 from tests.ctrler.test_cancel import outcome_of, stops_at
@@ -67,7 +69,7 @@ def test_a_group_that_serves_an_old_copy_does_not_block_the_cancel():
         await controller.join({2: cluster._servers(2)})
         await controller.leave([2])
         old = encode_command(Install(SHARDS // 2, 1, summary_without_source(1), level=controller._level()))
-        group = controller.group_at(1, tuple(cluster._servers(1)))
+        group = controller.directory.group_at(1, tuple(cluster._servers(1)))
         assert await group.command(old, deadline_s=5) == [Code.OK]
         await is_refused_and_cancelled(cluster, controller, SHARDS // 2)
 

@@ -7,10 +7,10 @@ from typing import Any, cast
 
 import pytest
 
+from shardkv.codes import Code
 from shardkv.ctrler.config_store import LocalStore
 from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Code
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine
 
 

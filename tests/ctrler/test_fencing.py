@@ -13,11 +13,11 @@ from shardkv.client.api import make_client
 from shardkv.client.controller_caller import ALL_S, ControllerCaller
 from shardkv.client.group_caller import Attempt, GroupCaller
 from shardkv.client.router import FRESH_S
+from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.errors import Unavailable
 from shardkv.peer.standing import OwnPast, Retired, Standing
 from shardkv.places import Contacts
-from shardkv.protocol import Code
 from shardkv.raftlog.net.base import TurnedAway
 from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.network import NetConditions
@@ -139,7 +139,9 @@ def test_a_client_learns_new_peers_and_controllers_while_it_works_and_is_silent_
         await trio.sleep(1)
         sent = kv.requests_sent
         controller = cluster._controller().controller
-        await controller.report(1, {"server-1-0": cluster.group(1)._addresses[0], "server-1-1": "new-peer:7000"})
+        await controller.directory.report(
+            1, {"server-1-0": cluster.group(1)._addresses[0], "server-1-1": "new-peer:7000"}
+        )
         await trio.sleep(2 * FRESH_S)
         assert kv.requests_sent == sent and (1, "new-peer:7000") not in kv._router.peers()
         for _ in range(10):

@@ -9,12 +9,13 @@ from functools import partial
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed, pack_restoring, renewed_incarnation
 from shardkv.errors import Refused
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.protocol import Code, Identify, InstallChunk, Put, encode_command, for_group, in_epoch
+from shardkv.protocol import Identify, InstallChunk, Put, encode_command, for_group, in_epoch
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import LEVEL

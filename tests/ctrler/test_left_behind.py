@@ -35,7 +35,7 @@ def test_a_group_that_was_given_up_forgets_its_shard_though_another_try_was_canc
         cluster.group(2).start()
         while not await serving(cluster, 2):  # it knows nothing yet
             await trio.sleep(0.1)
-        assert await controller.clean()
+        assert await controller.cleaner.clean()
         assert await serving(cluster, 2) == {}
         await controller.join(groups)
         await serves_all(cluster)
@@ -56,12 +56,12 @@ def test_a_shard_that_is_to_be_kept_is_kept_though_older_deletes_are_left_there(
             await controller.move(shard, gid)
         stops_at(monkeypatch, "freeze", cluster.group(1).crash, after=True)
         await cancelled(controller, controller.move(shard, 2))
-        assert not await controller.clean()
+        assert not await controller.cleaner.clean()
         with pytest.raises(Refused, match="group 1 is a member"):
-            await controller.forget(1)
+            await controller.cleaner.forget(1)
         cluster.group(1).start()
         await cluster.group(1).wait_leader()
-        assert await controller.clean()
+        assert await controller.cleaner.clean()
         await serves_all(cluster)
 
     with_two_groups(body)
@@ -75,8 +75,8 @@ def test_a_restored_cluster_ends_a_change_to_a_group_that_was_not_restored() -> 
         with trio.move_on_after(5.0):
             await controller.join({2: cluster._servers(2)})
         restored = cluster._controller().controller
-        restored._cluster = b"restored"
-        await restored.report(1, {name: name for name in cluster._servers(1)})
+        restored.directory._cluster = b"restored"
+        await restored.directory.report(1, {name: name for name in cluster._servers(1)})
         await restored.cancel()
         await restored.init_controller()
         assert await restored.move(0, 1) == 3

@@ -13,8 +13,9 @@ from shardkv.ctrler.config_store import Change
 from shardkv.ctrler.moves import Move, Mover, ShardGroup, UnexpectedReply
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State
-from shardkv.protocol import EMPTY_SUMMARY, Install, Put, encode_command
+from shardkv.protocol import Install, Put, encode_command
 from shardkv.raftlog.types import LEVEL
+from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.group import SimGroup, SimPeer
 from shardkv.tools.sim.world import SimWorld, simulate

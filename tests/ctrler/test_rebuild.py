@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.ctrler.config_store import CleanupTask
@@ -16,7 +17,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Standing
 from shardkv.peer.tokens import TokenWatch
-from shardkv.protocol import Code, DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
+from shardkv.protocol import DeleteShard, ListShards, Put, decode_command, encode_command, in_epoch
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
 from shardkv.raftlog.net.access import Access, Role, Token, token_id

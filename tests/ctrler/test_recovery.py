@@ -7,13 +7,14 @@ from contextlib import ExitStack, suppress
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Retired, refuse_if_retired
-from shardkv.protocol import Code, DeleteShard, Freeze, InstallChunk, encode_command
+from shardkv.protocol import DeleteShard, Freeze, InstallChunk, encode_command
 from shardkv.raftlog.storage import SlotReadTxn, read_hard, read_slot
 from shardkv.replies import Hint
 from shardkv.store.memory_engine import MemoryEngine

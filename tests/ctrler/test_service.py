@@ -9,12 +9,12 @@ import pytest
 import trio
 
 from shardkv.client.api import make_group_client
+from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.ctrler.config_store import CURRENT
 from shardkv.ctrler.service import SERVING_MAX, QueuedChange, configuration
 from shardkv.errors import KvError, Maybe, NoKey, Refused
-from shardkv.protocol import Code
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.sim.cluster import SimCluster, start_cluster

@@ -3,10 +3,11 @@
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.ctrler.api import upgrade
 from shardkv.ctrler.upgrade import admit_group
 from shardkv.errors import Maybe, NotANumber, Refused
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.levels import GroupLevel
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import reply_array
@@ -77,7 +78,7 @@ def test_a_group_is_raised_although_the_controllers_lack_the_address_of_its_lead
         followers = tuple(name for peer, name in group.names.items() if peer != leader)
         if raised_by == "join":
             await upgrade(control, 2)
-            await admit_group(cluster._controller().controller._group_of(3, followers), 2, 5.0, 1.0)
+            await admit_group(cluster._controller().controller.directory._group_of(3, followers), 2, 5.0, 1.0)
         else:
             await control.join({3: followers})
             cluster.group(0).crash()  # so they forget the leader that the moves have found

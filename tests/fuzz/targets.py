@@ -17,18 +17,18 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from shardkv.client.router import Routing, decode_routing, encode_routing
+from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
+from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.versioned import HASH_MODULUS, VERSION_BYTES, encode_row, is_row, row_hash
 from shardkv.methods import METHODS
 from shardkv.peer.metrics import request_line
 from shardkv.peer.tokens import checked_grants
 from shardkv.protocol import (
-    MAX_VALUE_BYTES,
     AddStep,
     AppendStep,
     Check,
-    Code,
     Command,
     Delete,
     DeleteShard,
@@ -48,10 +48,7 @@ from shardkv.protocol import (
     SetStep,
     Transact,
     decode_command,
-    decode_entries,
     encode_command,
-    encode_entries,
-    summary_without_source,
 )
 from shardkv.raftlog.codec import CodecError, array, dumps, loads
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, operation_of
@@ -69,6 +66,7 @@ from shardkv.redis.patterns import glob
 from shardkv.redis.protocol import COMMAND_BYTES, CommandReader, encode
 from shardkv.redis.scripts import SCRIPTS
 from shardkv.replies import decode_reply, number_of, outcome_of
+from shardkv.shard_copy import decode_entries, encode_entries, summary_without_source
 from shardkv.store.data_file import check_pages, verify_pages
 from shardkv.store.directory import DATA_FILE
 from shardkv.store.engine import StoreError, WriteTxn

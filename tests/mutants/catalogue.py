@@ -539,12 +539,12 @@ CONTROLLERS = (
         "what one group does not delete holds up the deletes of all later changes",
         (
             Edit(
-                "shardkv.ctrler.controller",
-                "            for num in self.repairs().numbers(cleanup.num + 1, current, current):\n",
+                "shardkv.ctrler.cleanup",
+                "            for num in self._repairs().numbers(cleanup.num + 1, current, current):\n",
                 "            for num in range(cleanup.num + 1, min(cleanup.num + 1, current) + 1):\n",
             ),
             Edit(
-                "shardkv.ctrler.controller",
+                "shardkv.ctrler.cleanup",
                 "            now = Cleanup(max(cleanup.num, current), tasks)\n",
                 "            if tasks:\n                return False\n            now = Cleanup(min(cleanup.num + 1, current), frozenset())\n",
             ),

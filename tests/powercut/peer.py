@@ -42,12 +42,13 @@ import trio
 
 from shardkv.client.api import make_group_client
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.errors import KvError
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import PeerStatus
-from shardkv.protocol import Code, Install, Method, Put, decode_command, encode_command, summary_without_source
+from shardkv.protocol import Install, Method, Put, decode_command, encode_command
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.messages import (
     AppendEntries,
@@ -74,6 +75,7 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.storage import read_applied, read_base, read_boot, read_entries, read_hard
 from shardkv.raftlog.types import HardState, LogId
 from shardkv.replies import OK_FIELDS, decode_reply, reply_array
+from shardkv.shard_copy import summary_without_source
 from shardkv.store.engine import StoreError
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network, peer_status, peer_statuses

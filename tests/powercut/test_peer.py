@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
+from shardkv.codes import Code
 from shardkv.peer.raft_replica import create_peer
-from shardkv.protocol import Code, Method, Put, encode_command
+from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.messages import (
     AppendEntries,
     AppendReply,

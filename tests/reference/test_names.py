@@ -9,11 +9,12 @@ from pathlib import Path
 import click
 import pytest
 
+from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.methods import METHODS
-from shardkv.protocol import Code, Method, Tag
+from shardkv.protocol import Method, Tag
 from shardkv.raftlog.net.frames import PROTOCOLS, Answer
-from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.types import LEVEL, EntryKind
 from shardkv.store.stamp import FORMAT_VERSION
 from shardkv.tools.cluster.files.setting_table import KEYS, File, variable_name

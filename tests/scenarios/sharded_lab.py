@@ -175,7 +175,7 @@ class Lab5(Lab):
     async def post_join(self, controller: Controller, gid: int) -> bool:
         """The labs' way, for controllers that compete: query, balance, ChangeConfigTo. Whether this one made the change."""
         servers = self.cluster._servers(gid)
-        await controller.report(gid, dict(zip(servers, servers, strict=True)))
+        await controller.directory.report(gid, dict(zip(servers, servers, strict=True)))
         return await _post(controller, lambda config: config.join({gid: servers}))
 
     async def post_leave(self, controller: Controller, gid: int) -> bool:

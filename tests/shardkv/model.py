@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.protocol import (
     KEEP_TTL,
     AddStep,
     AppendStep,
     Check,
-    Code,
     Delete,
     DeleteStep,
     Expire,

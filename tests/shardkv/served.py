@@ -13,17 +13,19 @@ import trio
 
 from shardkv.client.api import find_token
 from shardkv.client.router import Routing, encode_routing
+from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.reasons import in_words
 from shardkv.methods import METHODS
 from shardkv.peer.calls import Gate
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.base import Request, RequestSink
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_server import ServerLimits, TcpServer
+from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Certificate
 from shardkv.redis.server import RedisServer, clients_of
 from tests.shardkv.boxes import Box, install_empty

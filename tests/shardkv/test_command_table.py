@@ -6,9 +6,10 @@ from typing import get_args
 import pytest
 
 from shardkv import protocol as p
+from shardkv.codes import Code
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import COMMANDS, STEPS, Code, Sender, Tag, decode_command, encode_command
+from shardkv.protocol import COMMANDS, STEPS, Sender, Tag, decode_command, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.replies import decode_reply, ok_fields, outcome_of
 from shardkv.tools.inspect.read.wording import Narrator, has_written

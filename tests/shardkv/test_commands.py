@@ -7,15 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shardkv import protocol
+from shardkv.codes import Code, bad_request, error
 from shardkv.config import MAX_NUM
+from shardkv.limits import MAX_ENTRIES_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES, TooLarge
 from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    MAX_ENTRIES_BYTES,
-    MAX_KEY_BYTES,
-    MAX_VALUE_BYTES,
     AddStep,
     Check,
-    Code,
     Command,
     Delete,
     DeleteShard,
@@ -28,19 +25,15 @@ from shardkv.protocol import (
     Keep,
     Put,
     SetStep,
-    TooLarge,
     Transact,
-    bad_request,
     decode_command,
-    decode_entries,
     encode_command,
-    encode_entries,
-    error,
 )
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.types import MAX_ENTRY_BYTES
 from shardkv.replies import Hint, Reply, decode_reply, hint_of, ok_fields
+from shardkv.shard_copy import EMPTY_SUMMARY, decode_entries, encode_entries
 
 GOLDEN: list[tuple[Command, str]] = [
     (Put(b"k", b"v", 0), "8401416b417600"),

@@ -19,8 +19,9 @@ from click.testing import CliRunner
 import shardkv
 from shardkv import txn
 from shardkv.client.api import Client
+from shardkv.codes import Code
 from shardkv.embedded import FolderServer
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.store.failpoints import arm
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.protocol import MAX_KEY_BYTES, MAX_STEPS, Check, GetStep, SetStep, Transact, decode_command, encode_command
+from shardkv.limits import MAX_KEY_BYTES, MAX_STEPS
+from shardkv.protocol import Check, GetStep, SetStep, Transact, decode_command, encode_command
 from shardkv.put_batches import decode_puts, encode_puts
 from shardkv.raftlog.codec import CodecError
 

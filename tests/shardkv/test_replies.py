@@ -11,10 +11,11 @@ import trio
 
 from shardkv import txn
 from shardkv.client.api import make_client, make_group_client
+from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import Control, ControllerClient
 from shardkv.errors import Maybe, Refused, VersionMismatch
-from shardkv.protocol import Check, Code, ExpireStep, GetStep, Method, SetStep, Transact
+from shardkv.protocol import Check, ExpireStep, GetStep, Method, SetStep, Transact
 from shardkv.raftlog.codec import CodecError
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.jobs import watched

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from shardkv.config import MAX_NUM, MAX_SHARDS
+from shardkv.limits import checked_int
 from shardkv.machine.pages import ROW, Rows, checked_page
 from shardkv.machine.versioned import HASH_MODULUS, decode_row
 from shardkv.peer.tokens import Grant, checked_grants
-from shardkv.protocol import checked_int
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, shown
 from shardkv.store.directory import sync_directory
 from shardkv.store.records import u16

@@ -11,6 +11,7 @@ from typing import IO
 
 from shardkv.embedded import STAMP, STATE, is_store
 from shardkv.errors import Refused
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.pages import Rows, store_rows
 from shardkv.machine.shards import scope_of
@@ -18,7 +19,6 @@ from shardkv.machine.versioned import Contents
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
 from shardkv.peer.shard_views import rows_page
-from shardkv.protocol import MAX_PAGE_BYTES
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import mark_level

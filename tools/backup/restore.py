@@ -16,6 +16,7 @@ from math import inf
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig, Repair
 from shardkv.ctrler.config_store import (
@@ -27,12 +28,14 @@ from shardkv.ctrler.config_store import (
     pack_config,
     pack_past,
 )
-from shardkv.ctrler.controller import Controller, server_names
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.first_change import RESTORING, pack_restoring, unpack_restoring
 from shardkv.ctrler.moves import ChangeOver, Move, Mover, MoveStep, ShardGroup, UnexpectedReply
 from shardkv.ctrler.repairs import Repairs
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
-from shardkv.protocol import MAX_PAGE_BYTES, Code, RaiseFloor, encode_command
+from shardkv.limits import MAX_PAGE_BYTES
+from shardkv.protocol import RaiseFloor, encode_command
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import decode_reply, reason_of
 from shardkv.tools.backup.floor import number_for
@@ -127,7 +130,7 @@ async def announce(controller: Controller, source: str, groups: Groups) -> Group
     `features.DUE_WORK`. Returns the groups with which it has begun. Raises `Refused` if `groups` lack one: two would get
     the same shard."""
     while True:
-        value, version = await controller._get(RESTORING)
+        value, version = await controller.get(RESTORING)
         begun, gids = unpack_restoring(value)
         if begun == source:
             if missing := set(gids) - groups.keys():
@@ -146,8 +149,10 @@ async def publish(
     """Put a first configuration in force whose shards are installed. `begun` is when their backup began, if they are
     from one. Raises `Refused` if there is another configuration."""
     for gid, addresses in groups.items():
-        if set(addresses) != set((await controller.addresses(gid)).values()):  # its peers know their names better
-            await controller.report(gid, dict(zip(config.groups[gid], addresses, strict=True)))
+        if set(addresses) != set(
+            (await controller.directory.addresses(gid)).values()
+        ):  # its peers know their names better
+            await controller.directory.report(gid, dict(zip(config.groups[gid], addresses, strict=True)))
 
     def make(current: ShardConfig) -> ShardConfig:
         if current.num:

@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.config import shard_of
+from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.pages import ROW, Page, Rows, page_of
 from shardkv.machine.versioned import HASH_MODULUS
-from shardkv.protocol import EMPTY_SUMMARY, MAX_COPY_ROWS, MAX_PAGE_BYTES, Summary, encode_entries, split_entries
+from shardkv.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, split_entries
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.runs import END, Run, RunFile
 

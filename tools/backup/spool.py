@@ -13,7 +13,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection
 
 from shardkv.machine.versioned import decode_row, encode_row, row_hash
-from shardkv.protocol import Summary
+from shardkv.shard_copy import Summary
 from shardkv.tools.backup.file import BackupReader, HashedPage, ShardHead
 from shardkv.tools.backup.sorter import Sorter
 

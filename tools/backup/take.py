@@ -16,9 +16,11 @@ import trio
 from shardkv.client.group_caller import ATTEMPT_MAX_S, ATTEMPT_S, GroupCaller, next_attempt_s
 from shardkv.client.rest import Rest
 from shardkv.client.router import GroupFinder, Router
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable, leaves
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.methods import TICKET_BYTES
-from shardkv.protocol import MAX_PAGE_BYTES, Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of

@@ -3,8 +3,7 @@
 What a replicated controller costs, and what it gives. Per case a fresh cluster of real processes, and two parts:
 
 * **the scenario 5D** (`shardkv.tools.demos.demo`): 60 puts, 60 gets, the fault, a join, 60 gets, a leave, a
-query. Its seconds, the
-  requests of all peers and clients, its operations.
+  query. Its seconds, the requests of all peers and clients, its operations.
 * **steady use**: every peer runs again; one client asks for the configuration again and again, another moves a shard to and
   fro; the fault comes once more. Latencies of both, and for how long no query was answered: the sum of all pauses between
   two answers that are longer than `PAUSE_S`.

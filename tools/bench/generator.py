@@ -27,9 +27,9 @@ import trio
 from shardkv.client.api import Client, find_token, make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import QUERY, decode_routing
+from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.errors import KvError, leaves
-from shardkv.protocol import Code
 from shardkv.raftlog.net.base import NetworkError
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.bench.report import Histogram

@@ -17,7 +17,8 @@ from typing import Any
 
 from shardkv.client.api import find_token
 from shardkv.client.session import ShardSession
-from shardkv.protocol import Code, Method, Put, encode_command
+from shardkv.codes import Code
+from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.codec import CodecError, dumps, loads
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.frames import (

@@ -4,7 +4,7 @@
     run          a whole run
     outcome      its plan, its verdict and its numbers
     load         what the clients do
-    faults       all faults; `nemesis` decides when they happen
+    faults       all faults, from the four modules `*_faults`; `fault` is their type, and `nemesis` decides when they happen
     arena        the running system, and what faults can do to it
     system       what a run must know about the servers: the class `System`, for users to extend
     servers      runs the members of a user's `System`

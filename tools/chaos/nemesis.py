@@ -19,7 +19,8 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import Arena, NotConverged
-from shardkv.tools.chaos.faults import PAIRED, Fault, Kind, NotStruck
+from shardkv.tools.chaos.fault import PAIRED, Fault, Kind
+from shardkv.tools.chaos.faults import NotStruck
 
 PAUSE_S = (0.05, 0.3)
 """The pause between two steps, in seconds."""

@@ -18,8 +18,10 @@ import trio
 
 from shardkv.errors import leaves
 from shardkv.tools.chaos.arena import CLIENT, Arena, NotConverged
+from shardkv.tools.chaos.change_faults import random_move
 from shardkv.tools.chaos.cluster import ShardkvSystem, open_cluster
-from shardkv.tools.chaos.faults import Fault, Kind, NotStruck, chosen_faults, random_move
+from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.chaos.faults import NotStruck, chosen_faults
 from shardkv.tools.chaos.load import (
     Bulk,
     JudgedWorkload,

@@ -14,8 +14,8 @@ from shardkv.client.api import Client
 from shardkv.client.lock import Lock
 from shardkv.client.watch import Watch
 from shardkv.machine.watches import RECENT_KEYS
-from shardkv.protocol import continues
 from shardkv.replies import Change
+from shardkv.shard_copy import continues
 
 PREFIX = b"{r}"
 ITEM = PREFIX + b"a-"

@@ -85,7 +85,7 @@ def _confirm(as_json: bool, key: str, fields: dict[str, int], text: str) -> None
 
 
 def _value_from_input() -> bytes:
-    from shardkv.protocol import MAX_VALUE_BYTES
+    from shardkv.limits import MAX_VALUE_BYTES
 
     if sys.stdin.isatty():
         tell("type the value, then press Ctrl-D")

@@ -148,5 +148,7 @@ async def fit_number(rpc: RpcClient, manifest: Manifest, floor: int) -> None:
     from shardkv.tools.backup.restore import end_import
 
     controller, exports = outside_controller(rpc, manifest), imported(manifest)
-    groups = [controller.group_at(gid, one.addresses) for gid, one in manifest.groups.items() if gid and one.active]
+    groups = [
+        controller.directory.group_at(gid, one.addresses) for gid, one in manifest.groups.items() if gid and one.active
+    ]
     await end_import(controller, groups, exports.num if exports else 0, floor, wall_ms)

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+from shardkv.codes import Code
 from shardkv.config import ShardConfig, shard_of
 from shardkv.ctrler import config_store
 from shardkv.ctrler.api import PastConfig
@@ -17,8 +18,9 @@ from shardkv.machine.kv_machine import KvMachine, VersionedMachine, kvsrv_tables
 from shardkv.machine.versioned import Contents, encode_row
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import EMPTY_SUMMARY, Code, Install
+from shardkv.protocol import Install
 from shardkv.raftlog import storage
+from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.errors import ClusterError, Tell
 from shardkv.tools.cluster.files.settings import Manifest

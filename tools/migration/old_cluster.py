@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import PastConfig
-from shardkv.ctrler.controller import server_names
+from shardkv.ctrler.directory import server_names
 from shardkv.peer.first_format import state_tables_of
 from shardkv.places import MANIFEST_FILE, peer_name, split_name
 from shardkv.raftlog import storage

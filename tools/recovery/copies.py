@@ -18,10 +18,10 @@ from shardkv.ctrler.rebuild import listed
 from shardkv.machine.shards import State, brought_by
 from shardkv.machine.versioned import HASH_MODULUS
 from shardkv.places import peer_name, split_name
-from shardkv.protocol import first_count
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_time
 from shardkv.raftlog.types import ZERO, LogId
+from shardkv.shard_copy import first_count
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
@@ -60,7 +60,7 @@ class Source:
 
 
 def number_in(changes: int) -> int:
-    """The number of the last change that has lifted a shard's count of changes (`shardkv.protocol.first_count`)."""
+    """The number of the last change that has lifted a shard's count of changes (`shardkv.shard_copy.first_count`)."""
     return changes // (first_count(3) - first_count(2))
 
 

@@ -15,6 +15,7 @@ import trio
 
 from shardkv.client.group_caller import ATTEMPT_S
 from shardkv.client.router import Routing
+from shardkv.codes import Code, error
 from shardkv.config import ShardConfig
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Addresses, ControllerClient, RecoveryOrder
@@ -26,7 +27,6 @@ from shardkv.ctrler.repairs import RECOVERY, Repairs
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.peer.replica import wall_ms
-from shardkv.protocol import Code, error
 from shardkv.replies import Holdings
 from shardkv.tools.backup.floor import MARGIN, floor_after, floor_for, number_for
 from shardkv.tools.backup.source import NoKeys, OldShards, ShardSource

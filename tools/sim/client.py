@@ -11,8 +11,8 @@ from functools import partial
 from itertools import count
 from typing import Any, Protocol
 
+from shardkv.codes import Code
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import Code
 from shardkv.raftlog.machine import Applied, Operation, OperationOutcome, StateMachine
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.node import Node

@@ -24,13 +24,15 @@ from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import RemoteStore
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.service import ControllerService
+from shardkv.ctrler.tokens import change_tokens
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.calls import Gate, refuse_unknown
 from shardkv.peer.kvsrv import KvServer
 from shardkv.peer.server import GroupServer
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import CONTROL_METHODS, MAX_PAGE_BYTES
+from shardkv.protocol import CONTROL_METHODS
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.net.access import Role
@@ -330,7 +332,7 @@ class SimCluster(CrashableGroups):
         await controller.init_config({1: self._servers(1)})
         if self._world.net._real:  # real peers get the tokens of programs from the controllers
             grants = {role.name: Grant(role.name, TOKENS[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)}
-            await controller.change_tokens(lambda known: known.update(grants))
+            await change_tokens(controller, lambda known: known.update(grants))
         return (await controller.current())[0]
 
 

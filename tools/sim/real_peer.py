@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.methods import Methods
@@ -22,7 +23,6 @@ from shardkv.peer.raft_replica import RaftReplica, run_replicas
 from shardkv.peer.replica import Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.standing import refuse_if_retired
-from shardkv.protocol import Code
 from shardkv.raftlog.machine import StateMachine
 from shardkv.store.directory import sync_directory
 from shardkv.store.engine import StoreError

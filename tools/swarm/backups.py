@@ -18,8 +18,8 @@ import trio
 from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
 from shardkv.errors import Maybe, Unavailable
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.versioned import StoredRow, decode_row
-from shardkv.protocol import MAX_PAGE_BYTES
 from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.floor import SINCE_MS, floor_for, number_for
 from shardkv.tools.backup.frames import BadFile

@@ -14,10 +14,11 @@ from itertools import count
 import trio
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.ctrler.config_store import NEXT, ConfigStore
 from shardkv.errors import Maybe, Refused, VersionMismatch
 from shardkv.machine.shards import State
-from shardkv.protocol import Code, Freeze, Method, Put, encode_command
+from shardkv.protocol import Freeze, Method, Put, encode_command
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import Applied, OperationOutcome, plain
 from shardkv.raftlog.net.access import Role

@@ -11,13 +11,13 @@ from typing import Any
 import trio
 
 from shardkv.client.api import Client
+from shardkv.codes import Code
 from shardkv.config import MAX_NUM
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.protocol import (
     CONTROL_METHODS,
     AddStep,
     Check,
-    Code,
     Delete,
     DeleteShard,
     Freeze,

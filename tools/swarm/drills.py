@@ -15,7 +15,8 @@ from random import Random
 import trio
 
 from shardkv.config import shard_of
-from shardkv.ctrler.controller import Controller, server_names
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.directory import server_names
 from shardkv.errors import KvError, Maybe, NoKey, Refused, VersionMismatch
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State
@@ -131,7 +132,9 @@ async def restore_beside(scene: Scene) -> bool:
         await new.client(deadline_s=1.0).put("drill restored", RIGHT_VALUE, 0)
     controller = new._controller().controller
     for gid, group in new._groups.items():
-        await controller.report(gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True)))
+        await controller.directory.report(
+            gid, dict(zip(server_names(gid, len(group.names)), group._addresses, strict=True))
+        )
     assert await has(new, "drill"), "the restored cluster has lost a write"
     await create(new, "drill restored")
     assert not await has(old, "drill restored"), "the restored cluster wrote into the old one"
@@ -158,7 +161,7 @@ async def switch_a_source_off(scene: Scene) -> bool:
     await scene.controller.move(shard, others[1])
     while second_has(State.FROZEN):
         with suppress(KvError):
-            await scene.controller.clean()
+            await scene.controller.cleaner.clean()
         await trio.sleep(0.1)
     source.start(*up)
     return True

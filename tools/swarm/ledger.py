@@ -12,11 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from shardkv.codes import Code
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State, scope_of
-from shardkv.protocol import Code, Delete, Expire, Freeze, Install, InstallChunk, Put, SetStep, Transact, decode_command
+from shardkv.protocol import Delete, Expire, Freeze, Install, InstallChunk, Put, SetStep, Transact, decode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt

@@ -13,8 +13,9 @@ from random import Random
 import trio
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.errors import KvError
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.messages import Envelope, RequestVote
@@ -149,7 +150,9 @@ class MemberChanges:
             return None
         while True:
             with suppress(KvError):
-                return await self._controller.report(group._gid, addresses, removed=lambda p: p not in self._members)
+                return await self._controller.directory.report(
+                    group._gid, addresses, removed=lambda p: p not in self._members
+                )
             await trio.sleep(0.1)
 
     async def _change_at_random(self) -> None:

@@ -20,7 +20,8 @@ from shardkv.client.controller_caller import ControllerCaller
 from shardkv.config import NOBODY, ShardConfig
 from shardkv.ctrler.api import rebuild
 from shardkv.ctrler.config_store import CLEANED, CURRENT, Cleanup, config_key, pack_cleanup, pack_config, pack_past
-from shardkv.ctrler.controller import Controller, server_names
+from shardkv.ctrler.controller import Controller
+from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.moves import UnexpectedReply
 from shardkv.errors import KvError, Refused
 from shardkv.machine.group_machine import stored_epoch
@@ -235,10 +236,10 @@ class Rebuilding:
         ahead = ShardConfig(config.num + 1000, config.shards, groups)
         past = (await controller.past(1))._replace(config=ahead)
         for gid, addresses in addresses_of(self._old).items():
-            await controller.report(gid, addresses)
+            await controller.directory.report(gid, addresses)
         records = {CLEANED: pack_cleanup(Cleanup(ahead.num, frozenset())), config_key(ahead.num): pack_past(past)}
         for key, value in {**records, CURRENT: pack_config(ahead)}.items():
-            while (stored := await controller._get(key))[0] != value:
+            while (stored := await controller.get(key))[0] != value:
                 with suppress(KvError):
                     await controller.store.put(key, value, stored[1])
         return ahead

@@ -458,7 +458,7 @@ class Run:
                 if not self.nemesis.states(leader) & {State.STAGING, State.FROZEN}:
                     break
                 with suppress(KvError):  # a leader without space hands over first
-                    await controller.clean()
+                    await controller.cleaner.clean()
                 await trio.sleep(0.1)
 
     async def _a_group(self, controller: Controller) -> None:
@@ -489,7 +489,7 @@ class Run:
     async def _clean_up(self, controller: Controller) -> None:
         while True:
             with suppress(KvError):
-                await controller.clean()
+                await controller.cleaner.clean()
             await trio.sleep(1.0)
 
     async def _use_every_key(self) -> None:

@@ -13,12 +13,13 @@ from random import Random
 import trio
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.first_change import renewed_incarnation
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.places import peer_name
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import unpack_log_id
 from shardkv.raftlog.storage import SlotReadTxn, read_slot
 from shardkv.raftlog.types import LEVEL, Member, Membership

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-from shardkv.ctrler.controller import server_names
+from shardkv.ctrler.directory import server_names
 from shardkv.errors import KvError
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.raftlog.types import FIRST_LEVEL
@@ -31,6 +31,8 @@ async def twin_is_refused(cluster: SimCluster, twin: SimGroup) -> None:
     """Report its addresses, as its peers do. The living group must be a member with an identity. Raises `TwinAccepted`."""
     controller, gid = cluster._controller().controller, twin._gid
     with suppress(KvError):
-        await controller.report(gid, dict(zip(server_names(gid, len(twin.names)), twin._addresses, strict=True)))
-    if taken := {*(await controller.addresses(gid)).values()} & {*twin._addresses}:
+        await controller.directory.report(
+            gid, dict(zip(server_names(gid, len(twin.names)), twin._addresses, strict=True))
+        )
+    if taken := {*(await controller.directory.addresses(gid)).values()} & {*twin._addresses}:
         raise TwinAccepted(f"the controllers take {min(taken)} for a peer of group {gid}")

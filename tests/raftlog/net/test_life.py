@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.messages import Envelope, Heartbeat
-from shardkv.raftlog.net import tcp_server
+from shardkv.raftlog.net import server_handshake
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.frames import (
@@ -127,7 +127,7 @@ async def test_a_call_waits_for_a_live_server_and_not_for_a_silent_one(world: Wo
 async def test_a_long_request_has_more_time_at_a_server_without_signs(
     world: World, server: TcpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp_server, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
+    monkeypatch.setattr(server_handshake, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
     await trio.sleep(1)
     async with TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
         began = world.now()
@@ -139,7 +139,7 @@ async def test_a_long_request_has_more_time_at_a_server_without_signs(
 async def test_a_server_that_has_promised_no_signs_may_be_silent(
     server: TcpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp_server, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
+    monkeypatch.setattr(server_handshake, "decode_hello", lambda body: replace(decode_hello(body), signs=False))
     told: list[Any] = []
     async with sending(told), TcpRpcClient(CLUSTER, token=TOKEN) as rpc:
         with pytest.raises(CallFailed, match="no answer"):

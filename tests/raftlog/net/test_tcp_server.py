@@ -23,6 +23,7 @@ from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, TooLong, WrongServer
+from shardkv.raftlog.net.client_connection import PAUSE_S
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_FRAME_BYTES,
@@ -38,9 +39,10 @@ from shardkv.raftlog.net.frames import (
     encode_request,
     frame,
 )
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import Meeting
-from shardkv.raftlog.net.tcp_server import PAUSE_S, ServerLimits, TcpServer, _Share
+from shardkv.raftlog.net.tcp_server import TcpServer, _Share
 from shardkv.raftlog.net.tls import Stream
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld
 

@@ -21,7 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from shardkv.raftlog.net import newcomers, tcp_server, tls
+from shardkv.raftlog.net import newcomers, server_handshake, tls
 from shardkv.raftlog.net.access import Access, Role, Token, token_id
 from shardkv.raftlog.net.base import CallFailed, Untrusted
 from shardkv.raftlog.net.frames import Hello, Kind, encode_batch, encode_request
@@ -186,7 +186,7 @@ async def test_a_broken_record_ends_one_connection_and_nothing_else() -> None:
 
 
 async def test_other_machines_must_encrypt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp_server, "is_near", lambda stream: False)  # as if all callers were on other machines
+    monkeypatch.setattr(server_handshake, "is_near", lambda stream: False)  # as if all callers were on other machines
     plain = Token(SECRET.secret, encrypt=False)
     troubles: list[str] = []
     with trio.fail_after(30):

@@ -11,7 +11,8 @@ import trio
 import trio.testing
 
 import shardkv
-from shardkv.protocol import Code, Method
+from shardkv.codes import Code
+from shardkv.protocol import Method
 from shardkv.raftlog.machine import Operation
 from tests.shardkv.served import LIMIT_S, Cluster
 

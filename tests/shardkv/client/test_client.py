@@ -17,7 +17,7 @@ from shardkv.client.in_flight import InFlightBytes
 from shardkv.client.session import WINDOW
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
-from shardkv.protocol import MAX_KEY_BYTES, MAX_VALUE_BYTES
+from shardkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.replies import Page, Row
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate

@@ -25,7 +25,7 @@ from shardkv.protocol import Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps, dumps_plain
 from shardkv.raftlog.net import tcp_shared
 from shardkv.raftlog.net.frames import encode_request
-from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.world import simulate
 from tests.raftlog.net.worlds import certificate

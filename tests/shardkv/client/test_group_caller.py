@@ -11,9 +11,10 @@ import trio
 
 from shardkv.client.api import Client, make_group_client
 from shardkv.client.group_caller import FIRST_LATE_S, REPEATS_MAX, SHORTEST_LATE_S, GroupCaller, RoundTrip
+from shardkv.codes import Code
 from shardkv.errors import Maybe, NotANumber, Refused, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, RequestSink
 from shardkv.raftlog.net.tcp_client import TcpRpcClient

@@ -9,7 +9,8 @@ import trio
 
 import shardkv
 from shardkv import txn
-from shardkv.protocol import MAX_STEPS, Check, GetStep, SetStep, Transact
+from shardkv.limits import MAX_STEPS
+from shardkv.protocol import Check, GetStep, SetStep, Transact
 from shardkv.testing import ProcessCluster, start_cluster
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.sim.world import simulate

@@ -12,9 +12,11 @@ from shardkv.client import group_caller
 from shardkv.client.api import Client, make_group_client
 from shardkv.client.in_flight import InFlightBytes, call_each
 from shardkv.client.session import RECENT_S, WINDOW
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
+from shardkv.limits import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import COMMAND_BYTES_MAX, MAX_STEPS, MAX_VALUE_BYTES, Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.base import Request, TooLong
 from shardkv.raftlog.net.frames import MAX_FRAME_BYTES
 from shardkv.raftlog.net.tcp_client import TcpRpcClient

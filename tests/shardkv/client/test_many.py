@@ -12,10 +12,12 @@ import trio
 import shardkv
 from shardkv.client import many
 from shardkv.client.api import Client, make_group_client
+from shardkv.codes import Code, error
 from shardkv.config import shard_of
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
+from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import MAX_VALUE_BYTES, Code, Freeze, Method, Put, decode_command, encode_command, error
+from shardkv.protocol import Freeze, Method, Put, decode_command, encode_command
 from shardkv.raftlog.machine import AppliedAt, Operation
 from shardkv.raftlog.net.base import Request
 from shardkv.raftlog.sessions import apply_operation

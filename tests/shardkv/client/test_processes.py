@@ -8,7 +8,8 @@ from contextlib import AsyncExitStack
 
 import trio
 
-from shardkv.protocol import Code, Method
+from shardkv.codes import Code
+from shardkv.protocol import Method
 from shardkv.raftlog.net.base import Request
 from tests.raftlog.net.worlds import GID, LIMIT_S, Requests, TcpWorld
 

@@ -11,10 +11,11 @@ import shardkv
 from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.client.watch import Watch
+from shardkv.codes import Code
 from shardkv.errors import Refused
 from shardkv.machine import watches
 from shardkv.methods import METHODS
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.replies import Change
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate

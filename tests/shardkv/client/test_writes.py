@@ -9,9 +9,10 @@ import pytest
 import trio
 
 from shardkv.client.api import Client, make_group_client
+from shardkv.codes import Code
 from shardkv.errors import Maybe, NoKey, Unavailable
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.config import RaftConfig
 from shardkv.raftlog.net.base import Request
 from shardkv.tools.sim.group import SimGroup

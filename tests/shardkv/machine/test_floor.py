@@ -2,11 +2,10 @@
 
 import pytest
 
+from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import ShardRecord, State, decode_record, encode_record
 from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    Code,
     Delete,
     Freeze,
     Install,
@@ -18,12 +17,10 @@ from shardkv.protocol import (
     SetStep,
     Transact,
     encode_command,
-    first_count,
-    unpack_summary,
-    with_floor,
 )
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.machine import AppliedAt, Operation
+from shardkv.shard_copy import EMPTY_SUMMARY, first_count, unpack_summary, with_floor
 from shardkv.tools.backup.source import NoKeys, ShardSource, StoredShards
 from tests.shardkv.boxes import Box, install_empty, move
 

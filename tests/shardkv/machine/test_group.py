@@ -4,14 +4,13 @@ from typing import Any
 
 import pytest
 
+from shardkv.codes import Code
 from shardkv.config import MAX_NUM, ShardConfig, shard_of
+from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import RESTARTS_MAX, GroupMachine, stored_shards
 from shardkv.machine.shards import State
 from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    MAX_VALUE_BYTES,
-    Code,
     Delete,
     DeleteShard,
     Freeze,
@@ -21,15 +20,12 @@ from shardkv.protocol import (
     Method,
     Put,
     Revoke,
-    Summary,
     encode_command,
-    encode_entries,
-    summary_without_source,
-    unpack_summary,
 )
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Operation, StateMachine
 from shardkv.raftlog.sessions import Session, encode_session
+from shardkv.shard_copy import EMPTY_SUMMARY, Summary, encode_entries, summary_without_source, unpack_summary
 from shardkv.store.engine import CorruptRecord, FormatMismatch
 from tests.shardkv.boxes import Box, install_empty, move
 

@@ -8,13 +8,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    Code,
     Command,
     Delete,
     DeleteShard,
@@ -24,11 +23,10 @@ from shardkv.protocol import (
     Keep,
     Method,
     Put,
-    Summary,
     encode_command,
-    unpack_summary,
 )
 from shardkv.raftlog.machine import Operation, plain
+from shardkv.shard_copy import EMPTY_SUMMARY, Summary, unpack_summary
 from tests.shardkv.boxes import Box
 from tests.shardkv.model import Model
 

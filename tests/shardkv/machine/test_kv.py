@@ -7,23 +7,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from shardkv.codes import Code
+from shardkv.limits import MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_ROWS, MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.methods import METHODS
-from shardkv.protocol import (
-    MAX_KEY_BYTES,
-    MAX_PAGE_BYTES,
-    MAX_PAGE_ROWS,
-    MAX_VALUE_BYTES,
-    Code,
-    Delete,
-    DeleteShard,
-    Keep,
-    Method,
-    Put,
-    Revoke,
-    encode_command,
-)
+from shardkv.protocol import Delete, DeleteShard, Keep, Method, Put, Revoke, encode_command
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.machine import Operation, StateMachine, plain
 from shardkv.store.engine import CorruptRecord

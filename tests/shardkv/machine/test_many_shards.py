@@ -9,8 +9,9 @@ import pytest
 from shardkv.config import MAX_SHARDS
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
-from shardkv.protocol import EMPTY_SUMMARY, DeleteShard, Install, ListShards, Method
+from shardkv.protocol import DeleteShard, Install, ListShards, Method
 from shardkv.raftlog.codec import dumps
+from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.cluster.remote.peer_calls import with_absent
 from tests.shardkv.boxes import Box
 

@@ -4,6 +4,7 @@ from itertools import product
 
 import pytest
 
+from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import (
@@ -21,19 +22,9 @@ from shardkv.machine.shards import (
     relation,
     restarts_of,
 )
-from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    Code,
-    Command,
-    DeleteShard,
-    Freeze,
-    Install,
-    InstallChunk,
-    Keep,
-    Revoke,
-    encode_command,
-)
+from shardkv.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Keep, Revoke, encode_command
 from shardkv.raftlog.codec import loads
+from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.engine import CorruptRecord, FormatMismatch
 from tests.shardkv.boxes import Box
 

@@ -6,18 +6,17 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from shardkv.codes import Code
 from shardkv.config import shard_of
+from shardkv.limits import MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.kv_machine import EXPIRE_EVERY_MS, EXPIRE_ROWS, KvMachine
 from shardkv.protocol import (
     KEEP_TTL,
-    MAX_STEPS,
-    MAX_VALUE_BYTES,
     AddStep,
     AppendStep,
     Check,
-    Code,
     Command,
     Delete,
     DeleteStep,

@@ -11,23 +11,12 @@ from typing import Any
 import pytest
 import trio
 
+from shardkv.codes import Code
+from shardkv.limits import MAX_WORK_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.watches import WAITING_MAX, Waiting, Watch, Watchers
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import (
-    MAX_WORK_BYTES,
-    Check,
-    Code,
-    Command,
-    Delete,
-    DeleteStep,
-    GetStep,
-    Method,
-    Put,
-    SetStep,
-    Transact,
-    encode_command,
-)
+from shardkv.protocol import Check, Command, Delete, DeleteStep, GetStep, Method, Put, SetStep, Transact, encode_command
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import loads
 from shardkv.raftlog.limits import NodeLimits

@@ -14,13 +14,14 @@ import trio
 
 import shardkv
 from shardkv.client.api import find_token
+from shardkv.codes import Code
 from shardkv.ctrler.api import Control
 from shardkv.failures import FAILED
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.methods import METHODS
 from shardkv.peer.metrics import MetricsServer
-from shardkv.protocol import Code, Method, Put, SetStep, Transact, encode_command
+from shardkv.protocol import Method, Put, SetStep, Transact, encode_command
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.store.engine import CommitFailed

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import trio
 
+from shardkv.codes import Code
+from shardkv.limits import MAX_VALUE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.kvsrv import QUEUE_BYTES_MAX, QUEUE_MAX, KvServer
 from shardkv.peer.server import GroupServer
-from shardkv.protocol import MAX_VALUE_BYTES, Code, Put, SetStep, Transact, encode_command
+from shardkv.protocol import Put, SetStep, Transact, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import Applied, NotTaken, Operation, OperationOutcome, plain
 from shardkv.raftlog.types import Shortage

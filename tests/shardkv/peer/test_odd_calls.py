@@ -11,13 +11,14 @@ from typing import Any
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
 from shardkv.embedded import FolderServer
 from shardkv.failures import FAILED
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.methods import METHODS, Way
-from shardkv.protocol import STEPS, Code, Method, Tag
+from shardkv.protocol import STEPS, Method, Tag
 from shardkv.raftlog.codec import dumps, loads
 from shardkv.raftlog.net.access import Role
 from tests.failed_requests import failed_requests

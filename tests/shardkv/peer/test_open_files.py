@@ -5,7 +5,7 @@ import resource
 import pytest
 
 from shardkv.peer.open_files import OWN_FILES, REDIS_CONNECTIONS, allow_files, share_files
-from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.raftlog.net.server_limits import ServerLimits
 
 
 @pytest.mark.parametrize("redis", [0, REDIS_CONNECTIONS])

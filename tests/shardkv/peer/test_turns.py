@@ -9,11 +9,12 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings
-from shardkv.protocol import Code, Method, Put, encode_command
+from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
 from shardkv.raftlog.node import GATHER_BYTES, GATHER_S

@@ -25,10 +25,12 @@ from redis.retry import Retry
 
 from shardkv.client.api import find_token
 from shardkv.client.in_flight import call_each
+from shardkv.codes import Code
 from shardkv.errors import Unavailable
-from shardkv.protocol import MAX_STEPS, Code, DeleteStep, Transact
+from shardkv.limits import MAX_STEPS
+from shardkv.protocol import DeleteStep, Transact
 from shardkv.raftlog.net.access import Role, token_id
-from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.redis import calls as redis_calls
 from shardkv.redis import connection as redis_connection
 from shardkv.redis import jobs, multi
@@ -36,11 +38,11 @@ from shardkv.redis.actions import RedisError
 from shardkv.redis.calls import KeyCalls
 from shardkv.redis.commands import key_commands
 from shardkv.redis.connection import STRANGER_COMMANDS, Connection, Kept
+from shardkv.redis.connection_commands import NAME_BYTES
 from shardkv.redis.jobs import KEYS_TOGETHER, STEPS_TOGETHER, Job
 from shardkv.redis.patterns import PATTERN_BYTES, glob
 from shardkv.redis.protocol import COMMAND_BYTES, LINE_BYTES, STRANGER_BYTES, TOO_LONG, CommandReader, encode
 from shardkv.redis.scripts import SCRIPTS
-from shardkv.redis.server import NAME_BYTES
 from shardkv.replies import TxnOutcome
 from shardkv.tools.cluster.files.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster

@@ -20,9 +20,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from shardkv.protocol import Code, Method
+from shardkv.codes import Code
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.tcp_server import ServerLimits
+from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.redis import connection as redis_connection
 from shardkv.redis import server as redis_server
 from shardkv.redis.actions import RedisError

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from shardkv.client.api import find_token
+from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.protocol import Code, ExpireIfStep, ExpiryStep, Transact, decode_command, encode_command
+from shardkv.protocol import ExpireIfStep, ExpiryStep, Transact, decode_command, encode_command
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
 from tests.shardkv.redis.differential import Wire

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import shardkv
 from shardkv.errors import Refused
 from shardkv.peer import replica
-from shardkv.protocol import first_count
+from shardkv.shard_copy import first_count
 from shardkv.tools.backup import folder as backup_folder
 from shardkv.tools.backup.floor import MARGIN, SINCE_MS, floor_for, number_for
 from shardkv.tools.cli.main import cli

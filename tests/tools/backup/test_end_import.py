@@ -19,7 +19,7 @@ def with_controllers(body):
         cluster.store.start()
         await cluster.start_group(1).wait_leader()
         controller = cluster._controller().controller
-        await body(cluster, controller, controller.group_at(1, cluster._servers(1)))
+        await body(cluster, controller, controller.directory.group_at(1, cluster._servers(1)))
 
     simulate(whole, limit_s=100.0)
 

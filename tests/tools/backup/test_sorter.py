@@ -6,9 +6,11 @@ from random import Random
 import pytest
 import trio
 
+from shardkv.codes import Code
 from shardkv.config import shard_of
+from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
 from shardkv.machine.versioned import encode_row
-from shardkv.protocol import MAX_COPY_ROWS, MAX_PAGE_BYTES, Code, decode_entries, encode_entries
+from shardkv.shard_copy import decode_entries, encode_entries
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.backup import runs, sorter
 from shardkv.tools.backup.restore import Installer, first_config

@@ -8,10 +8,11 @@ import pytest
 import trio
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.machine.versioned import StoredRow
 from shardkv.peer.shard_views import IDLE_S, VIEWS_MAX
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import BackupReader, CheckingWriter, Header
 from shardkv.tools.backup.take import ClusterBackup

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.protocol import Code, error
+from shardkv.codes import Code, error
 from shardkv.tools.bench.wire import Routes, WireLoad
 from shardkv.tools.bench.workload import Workload
 

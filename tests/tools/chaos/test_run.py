@@ -16,7 +16,7 @@ from shardkv.raftlog.storage import LOG_TABLES, JournalRecord, write_journal
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.chaos.arena import Arena
 from shardkv.tools.chaos.cluster import own, saw_fork
-from shardkv.tools.chaos.faults import STRUCK_S
+from shardkv.tools.chaos.disk_faults import STRUCK_S
 from shardkv.tools.chaos.load import KvWorkload, LoadClient, Meter
 from shardkv.tools.chaos.outcome import NO_CONVERGENCE, PASSED, VIOLATION, ChaosOutcome, ChaosPlan, summary
 from shardkv.tools.chaos.page import page

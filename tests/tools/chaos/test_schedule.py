@@ -7,7 +7,8 @@ from itertools import islice
 
 import pytest
 
-from shardkv.tools.chaos.faults import PAIRED, Kind, UnknownFault, chosen_faults, every_fault
+from shardkv.tools.chaos.fault import PAIRED, Kind
+from shardkv.tools.chaos.faults import UnknownFault, chosen_faults, every_fault
 from shardkv.tools.chaos.nemesis import schedule
 
 

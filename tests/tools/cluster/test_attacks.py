@@ -11,7 +11,8 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
-from shardkv.protocol import Code, Freeze, Method, Put, encode_command
+from shardkv.codes import Code
+from shardkv.protocol import Freeze, Method, Put, encode_command
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.frames import Deframer, Hello, Kind, decode_welcome
 from shardkv.tools.cli.main import cli

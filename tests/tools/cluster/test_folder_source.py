@@ -16,8 +16,10 @@ import trio
 
 import shardkv
 from shardkv.client.lock import SURE
+from shardkv.codes import Code
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import Code, Install, InstallChunk, Method, unpack_summary
+from shardkv.protocol import Install, InstallChunk, Method
+from shardkv.shard_copy import unpack_summary
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup import runs
 from shardkv.tools.backup.source import ShardSource, checked_rows

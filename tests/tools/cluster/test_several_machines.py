@@ -21,9 +21,10 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 
 import shardkv
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.upgrade import raise_group
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.base import WrongServer
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,

@@ -17,8 +17,9 @@ import pytest
 import trio
 
 import shardkv
+from shardkv.codes import Code
 from shardkv.config import MAX_NUM
-from shardkv.protocol import Code, Freeze, Method, Put, encode_command
+from shardkv.protocol import Freeze, Method, Put, encode_command
 from shardkv.raftlog.codec import MAX_INT
 from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net.access import Role, Token

@@ -10,12 +10,13 @@ from pathlib import Path
 
 from shardkv.config import shard_of
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.protocol import Delete, Freeze, Install, Put, encode_command, summary_without_source
+from shardkv.protocol import Delete, Freeze, Install, Put, encode_command
 from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations, encode_operations, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.storage import SlotEngine, bootstrap_entry, state_tables, write_applied
 from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.shard_copy import summary_without_source
 from shardkv.store.engine import WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine

@@ -21,21 +21,11 @@ from shardkv.ctrler.config_store import (
     pack_past,
 )
 from shardkv.machine.kv_machine import Control, KvMachine, kvsrv_tables
-from shardkv.protocol import (
-    EMPTY_SUMMARY,
-    Command,
-    DeleteShard,
-    Freeze,
-    Install,
-    InstallChunk,
-    Keep,
-    Put,
-    Revoke,
-    encode_command,
-)
+from shardkv.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Keep, Put, Revoke, encode_command
 from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import Entry, LogId
+from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.read.scan import events_of

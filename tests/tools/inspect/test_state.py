@@ -12,11 +12,12 @@ import pytest
 from shardkv.config import shard_of
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
 from shardkv.machine.versioned import encode_row
-from shardkv.protocol import InstallChunk, Put, encode_command, encode_entries
+from shardkv.protocol import InstallChunk, Put, encode_command
 from shardkv.raftlog.machine import AppliedAt, Operation, encode_operations, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.storage import LOG_TABLES, read_applied
 from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.shard_copy import encode_entries
 from shardkv.store.engine import StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp

@@ -11,7 +11,8 @@ import trio
 
 from shardkv import Maybe, Refused, Unavailable
 from shardkv.client.api import find_token
-from shardkv.protocol import COMMAND_BYTES_MAX, Code
+from shardkv.codes import Code
+from shardkv.limits import COMMAND_BYTES_MAX
 from shardkv.raftlog.machine import StateMachine
 from shardkv.raftlog.net.base import CallFailed, Denied, TurnedAway, Untrusted
 from shardkv.raftlog.net.tcp_client import TcpRpcClient

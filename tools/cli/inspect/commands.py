@@ -122,7 +122,7 @@ def show(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None
 
 def key_hex(key: str, in_hex: bool) -> str:
     """A key from the command line, in hex. `in_hex`: it is given in hex. Raises `UsageError`."""
-    from shardkv.protocol import MAX_KEY_BYTES
+    from shardkv.limits import MAX_KEY_BYTES
 
     try:
         found = bytes.fromhex(key.removeprefix("0x")) if in_hex else os.fsencode(key)

@@ -72,7 +72,7 @@ def _map_bytes(found: TomlTable, key: str) -> int:
 
 
 def _limits(found: TomlTable, key: str) -> dict[str, int]:
-    from shardkv.raftlog.net.tcp_server import ServerLimits
+    from shardkv.raftlog.net.server_limits import ServerLimits
 
     table = found.table(key)
     limits = {one.name: table.integer(one.name, 1, 1 << 40) for one in fields(ServerLimits) if one.name in table}

@@ -15,12 +15,14 @@ from random import SystemRandom
 import trio
 
 from shardkv.client.group_caller import GroupCaller
+from shardkv.codes import Code
 from shardkv.ctrler.api import overview
+from shardkv.ctrler.tokens import change_tokens, read_tokens
 from shardkv.ctrler.upgrade import GROUP_S, with_each
 from shardkv.errors import Refused
 from shardkv.peer.replica import wall_ms
 from shardkv.places import SECRET_FILE
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog import features
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import OK_FIELDS, decode_reply, level_in, reason_of, statuses_of
@@ -99,9 +101,9 @@ class Restore:
         controller = outside_controller(rpc, manifest)
         with trio.move_on_after(self._deadline_s) as waiting:
             if self.grants and unfinished:  # later they may have been removed
-                await controller.change_tokens(lambda has: has.update({one.name: one for one in self.grants} | has))
+                await change_tokens(controller, lambda has: has.update({one.name: one for one in self.grants} | has))
             if self.grants:
-                self.grants = tuple(sorted({*self.grants} & {*await controller.tokens()}))
+                self.grants = tuple(sorted({*self.grants} & {*await read_tokens(controller)}))
             if unfinished:
                 await publish(controller, config, groups, wall_ms, self._keys.totals.header.begun)
         if waiting.cancelled_caught:
@@ -111,7 +113,7 @@ class Restore:
                 trio.move_on_after(GROUP_S),
                 suppress(Refused),
             ):  # the controllers would do it, but only when they next look
-                await with_each(sorted(groups), lambda gid: controller.identify(gid, GROUP_S))
+                await with_each(sorted(groups), lambda gid: controller.directory.identify(gid, GROUP_S))
 
 
 def _need_level(level: int) -> None:

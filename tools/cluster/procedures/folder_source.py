@@ -20,14 +20,15 @@ from random import SystemRandom
 from shardkv.client.group_caller import GroupCaller
 from shardkv.embedded import is_store, open_folder
 from shardkv.errors import Refused
+from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.machine.pages import Page, checked_page, read_page
 from shardkv.machine.shards import scope_of
 from shardkv.peer.kvsrv import time_at_start
 from shardkv.peer.replica import wall_ms
-from shardkv.protocol import MAX_PAGE_BYTES, Summary
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.base import RpcClient
+from shardkv.shard_copy import Summary
 from shardkv.store.engine import ReadTxn, StoreError
 from shardkv.tools.backup.file import HashedPage
 from shardkv.tools.backup.floor import number_for

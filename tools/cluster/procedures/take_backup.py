@@ -10,9 +10,10 @@ from random import SystemRandom
 from shardkv.client.api import make_client
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Routing
+from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.errors import Refused
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import code_in, controllers_in

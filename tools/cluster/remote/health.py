@@ -1,8 +1,7 @@
 """What the answers of a cluster's peers mean: who is not doing its part, and how many more failures a group survives.
 
 Nothing here asks anybody; `shardkv.tools.cluster.remote.survey` does. Peers of earlier releases tell less, so
-each rule also works
-from the keys that all releases have.
+each rule also works from the keys that all releases have.
 
 **The rule**: a voter counts only if it answers, follows the group's leader, and is nearly caught up.
 """

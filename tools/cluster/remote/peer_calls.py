@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, TypedDict, final
 
 import trio
 
+from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.peer.members import GroupMembers, find_members
 from shardkv.peer.status import EmptyPeer, PeerStatus, decode_status, empty_peer_in
 from shardkv.places import peer_name
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway
 
 if TYPE_CHECKING:

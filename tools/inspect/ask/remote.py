@@ -14,8 +14,9 @@ from typing import Any
 import trio
 
 from shardkv.client.api import find_token
+from shardkv.codes import Code
 from shardkv.errors import leaves
-from shardkv.protocol import Code, Method
+from shardkv.protocol import Method
 from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.tools.inspect.answers import NOTHING, WRONG, fail

@@ -17,7 +17,7 @@ from itertools import groupby
 from typing import Literal, NamedTuple
 from zlib import crc32
 
-from shardkv.protocol import continues, first_count
+from shardkv.shard_copy import continues, first_count
 from shardkv.tools.inspect.ask.ledger import LAST, Cell, Hint, Ledger, Point, Stretch
 
 Since = Literal["yes", "no", "unknown"]

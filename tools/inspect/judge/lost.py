@@ -20,8 +20,8 @@ from itertools import groupby
 from pathlib import Path
 
 from shardkv.places import peer_name
-from shardkv.protocol import continues, first_count
 from shardkv.raftlog.types import LogId
+from shardkv.shard_copy import continues, first_count
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.common.failure import UNREACHABLE, fail

@@ -13,11 +13,12 @@ from shardkv.ctrler.config_store import TOKENS, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, Put, Transact, decode_entries
+from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, Put, Transact
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import token_id
 from shardkv.raftlog.types import Entry
+from shardkv.shard_copy import decode_entries
 from shardkv.store.engine import StoreError
 from shardkv.tools.inspect.read.describe import Decoded, Style, decoded_operation, describe_operation
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log, open_peer

@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.config import shard_of
+from shardkv.limits import MAX_KEY_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.reasons import worded
 from shardkv.machine.shards import ShardRecord, State, scope_of
-from shardkv.protocol import MAX_KEY_BYTES
 from shardkv.raftlog.codec import CodecError, loads_stored
 from shardkv.raftlog.machine import AppliedAt, Operation, decode_operations
 from shardkv.raftlog.sessions import SESSIONS, BadSession, Session, Sessions, counters, decode_session

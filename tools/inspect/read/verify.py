@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+from shardkv.limits import MAX_KEY_BYTES
 from shardkv.machine import versioned
 from shardkv.machine.group_machine import GroupMachine, stored_shards
 from shardkv.machine.shards import scope_of
-from shardkv.protocol import MAX_KEY_BYTES, Revoke, prefixes, split_epoch
+from shardkv.protocol import Revoke, prefixes, split_epoch
 from shardkv.raftlog.codec import MAX_INT, CodecError, loads_stored, unpack_entry
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.sessions import counters, tally

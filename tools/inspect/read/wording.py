@@ -44,11 +44,11 @@ from shardkv.protocol import (
     Step,
     Transact,
     decode_command,
-    decode_entries,
 )
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import Entry, EntryKind, Membership
+from shardkv.shard_copy import decode_entries
 from shardkv.store.engine import Engine, StoreError
 from shardkv.tools.inspect.read.readable import leader_in, members_before, members_in
 from shardkv.tools.inspect.words import Row, counted, is_text, named, quoted, safe, span

@@ -1,0 +1,87 @@
+"""Read the configuration, its history and the running change from the controllers' store (`shardkv.ctrler.config_store`)."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from shardkv.config import ShardConfig
+from shardkv.ctrler.api import PastConfig
+from shardkv.ctrler.config_store import (
+    CURRENT,
+    NEXT,
+    Change,
+    ConfigStore,
+    config_key,
+    unpack_change,
+    unpack_config,
+    unpack_past,
+)
+from shardkv.errors import Maybe, NoKey, VersionMismatch
+
+
+class ConfigState(NamedTuple):
+    """What the store says: the current configuration and the last posted change, with the versions of both records."""
+
+    current: ShardConfig
+    current_version: int
+    change: Change | None
+    next_version: int
+
+    @property
+    def running(self) -> Change | None:
+        """The last change, if it has not ended."""
+        return self.change if self.change is not None and self.change.config.num > self.current.num else None
+
+    @property
+    def members(self) -> set[int]:
+        """The groups of the current configuration and of the running change."""
+        return {*self.current.groups, *(() if self.running is None else self.running.config.groups)}
+
+
+class Records:
+    """The records in the store of a cluster with this number of shards."""
+
+    def __init__(self, store: ConfigStore, shards: int) -> None:
+        self.store = store
+        self._initial = ShardConfig.initial(shards)
+
+    async def get(self, key: str, *, newest: bool = True) -> tuple[bytes | None, int]:
+        """A record and its version; None and 0 if there is none."""
+        try:
+            return await self.store.get(key, newest=newest)
+        except NoKey:
+            return None, 0
+
+    async def current(self, *, newest: bool = True) -> tuple[ShardConfig, int]:
+        """The current configuration and the version of its record. Before the first one: number 0, without groups."""
+        value, version = await self.get(CURRENT, newest=newest)
+        return (self._initial if value is None else unpack_config(value)), version
+
+    async def _next(self) -> tuple[Change | None, int]:
+        value, version = await self.get(NEXT)
+        return (None if value is None else unpack_change(value)), version
+
+    async def read_state(self) -> ConfigState:
+        """What the store says now."""
+        # In this order, so that `current` is at least as new as the configuration that the change was made from.
+        change, next_version = await self._next()
+        current, current_version = await self.current(newest=False)
+        return ConfigState(current, current_version, change, next_version)
+
+    async def past(self, num: int, *, newest: bool = True) -> PastConfig:
+        """A configuration of the history. Raises `NoKey`."""
+        if num == 0:
+            return PastConfig(self._initial, b"", 0, 0)
+        value, _ = await self.store.get(config_key(num), newest=newest)
+        return unpack_past(value)
+
+    async def create(self, key: str, value: bytes) -> bool:
+        """Write a record that is written only once. True if certainly this call wrote it."""
+        while True:
+            try:
+                await self.store.put(key, value, 0)
+                return True
+            except VersionMismatch:
+                return False
+            except Maybe:
+                continue

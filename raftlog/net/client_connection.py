@@ -1,0 +1,314 @@
+"""A client's connection at the server: its open requests, its unsent replies, and the quota of its token."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from time import thread_time
+from typing import Any
+
+import trio
+
+from shardkv.raftlog.codec import CodecError
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.frames import (
+    Hello,
+    encode_reply,
+)
+from shardkv.raftlog.net.life import Arrivals
+from shardkv.raftlog.net.server_limits import ServerLimits
+from shardkv.raftlog.net.tcp_link import Outbox, Troubles
+from shardkv.raftlog.net.tls import Stream
+
+PAUSE_S = 0.1
+"""While other tokens are served too, a token waits this long after one of its clients was disconnected for a fault."""
+REQUEST_BYTES = 1 << 10
+"""About how much memory an unanswered request takes, beside its own bytes."""
+ABANDONED_S = 50e-6
+"""For each request that a client leaves behind, new clients of its token wait this long. Such requests count for no limit,
+and the peer needs time to drop them."""
+LARGE_BYTES = 64 << 10
+"""A client with more bytes than this in unanswered requests is told that the server is working on them ..."""
+PILED_BYTES = 512 << 10
+"""Replies to writes cannot be postponed. A client that is behind with reading may always get this many bytes of them."""
+
+
+class PortCounts:
+    """Counts what happened at a port, for its operator, and keeps the sums over all clients."""
+
+    def __init__(self) -> None:
+        self.refused = 0
+        self.cut: Counter[str] = Counter()
+        self.answered = 0
+        self.answered_s = 0.0
+        self.fresh: list[float] = []
+        """When the requests came that were answered since `flush`."""
+        self.waiting = 0
+        self.waiting_bytes = 0
+        self.open: dict[ClientConnection, None] = {}
+
+    def unread_bytes(self) -> int:
+        """How many bytes of replies the clients have not read."""
+        return sum(client.outbox.size_bytes for client in self.open)
+
+    def flush(self) -> None:
+        """Add up how long the last answers took."""
+        self.answered += len(self.fresh)
+        self.answered_s += trio.current_time() * len(self.fresh) - sum(self.fresh)
+        self.fresh.clear()
+
+
+class Quota:
+    """What the server does for the clients of one token, so that others get their part.
+
+    **The rule**: while the server also serves other tokens, one token gets at most half of its time, and has at most
+    `2 * turn_requests` unanswered requests, or `turn_bytes` and one batch. Its clients wait in a queue, which
+    each passes with one batch.
+    """
+
+    def __init__(self, limits: ServerLimits, worked_s: Callable[[], float] = thread_time) -> None:
+        self._turn_s = limits.turn_ms / 1000
+        self._turn_requests = limits.turn_requests
+        self._turn_bytes = limits.turn_bytes
+        self._worked_s = worked_s
+        self._even_at = 0.0
+        """When the others have had as much time as this token."""
+        self.unanswered = 0
+        """The requests of all its clients, without those that wait for their client to read."""
+        self.unanswered_bytes = 0
+        self.new_clients_from = -math.inf
+        """See `ABANDONED_S`."""
+        self.held_bytes = 0
+        """See `ServerLimits.held_bytes_max`. This is counted also if there are no others."""
+        self._queue = trio.Lock()
+
+    def spend(self, seconds: float) -> None:
+        """The server has just worked for this token for so long."""
+        self._even_at = max(self._even_at, trio.current_time() - seconds) + 2 * seconds
+
+    def pause(self, seconds: float) -> None:
+        """The token's next turn comes after this time at the earliest."""
+        self._even_at = max(self._even_at, trio.current_time() + seconds)
+
+    def _is_ahead(self) -> bool:
+        return self._even_at - trio.current_time() > self._turn_s
+
+    def _is_full(self) -> bool:
+        return self.unanswered >= self._turn_requests or self.unanswered_bytes >= self._turn_bytes
+
+    async def wait(self, others: Callable[[], bool]) -> None:
+        """Wait until it is this token's turn, and the caller's among its clients, as long as there are `others`."""
+        if self._queue.locked() or self._is_full() or self._is_ahead():
+            async with self._queue:
+                began = self._worked_s()
+                while self._is_full() and others():
+                    await trio.sleep(self._turn_s)
+                # Most work for a request is done after it was taken. In a long wait, most work was for others.
+                self.pause(min(self._worked_s() - began, PAUSE_S))
+                if self._is_ahead():
+                    await trio.sleep_until(self._even_at)
+
+
+class ClientConnection:
+    """The connection of one client, with the replies that wait to be sent."""
+
+    def __init__(
+        self,
+        who: str,
+        hello: Hello,
+        role: Role,
+        limits: ServerLimits,
+        troubles: Troubles,
+        counts: PortCounts,
+        scope: trio.CancelScope,
+        answered: Callable[[ClientConnection, int], None],
+        share: Quota,
+    ) -> None:
+        self.who = who
+        self.share = share
+        self.token = hello.token
+        self.role = role
+        self.frame_requests_max = limits.frames_of(role).items
+        self.outbox = Outbox(limits.unread_bytes_max)
+        self.outstanding = 0
+        self.outstanding_bytes = 0
+        self.resting = 0
+        self.arrivals = Arrivals() if hello.signs else None
+        """None if it has not asked for signs of life."""
+        self.queued = False
+        """It has sent something that waits for its token's turn."""
+        self.heard_at = trio.current_time()
+        self.closed = False
+        self._left = False
+        self._piled_bytes = 0
+        """See `PILED_BYTES`."""
+        self._postponed: list[tuple[Callable[[], None], int]] = []
+        self._limits = limits
+        self._troubles = troubles
+        self._counts = counts
+        self._scope = scope
+        self._answered = answered
+        self._moved = trio.Event()
+
+    def take(self, count: int, size: int) -> None:
+        """Count requests that arrived. With negative numbers: that were answered."""
+        self.outstanding += count
+        self.outstanding_bytes += size
+        self.share.unanswered += count
+        self.share.unanswered_bytes += size
+        self._counts.waiting += count
+        self._counts.waiting_bytes += size + count * REQUEST_BYTES
+
+    def reply(self, number: int, size: int, came: float, body: Any) -> None:
+        """Queue the reply to a request of `size` bytes that arrived at the time `came`. If the reply cannot be sent,
+        the connection is closed, so that the call fails instead of waiting for ever."""
+        if self._left:
+            return
+        self.take(-1, -size)
+        self._moved.set()
+        try:
+            if not self.closed and self._send(encode_reply(number, body), size):
+                self._counts.fresh.append(came)
+        except CodecError as error:
+            self.cut(f"a reply can't be sent: {error}")
+
+    def say(self, sign: bytes) -> None:
+        """Give a sign of life."""
+        if not self.closed:
+            self._send(sign, 0)
+
+    def _send(self, data: bytes, size: int) -> bool:
+        """Queue a reply. If that is impossible, close the connection and return False."""
+        self._piled_bytes = self._piled_bytes + len(data) if self.outbox.size_bytes and self.full else 0
+        if self._piled_bytes > PILED_BYTES and self._token_keeps_too_much():
+            self.cut("too many replies are unread, and its token has the most", about="unread")
+            return False
+        if not self.outbox.put(data):
+            self.cut(f"it does not read its replies: {self.outbox.size_bytes} bytes wait", about="unread")
+            return False
+        self._answered(self, size)
+        return True
+
+    def _token_keeps_too_much(self) -> bool:
+        """Whether all clients together have too many unread bytes, and this client's token has the most."""
+        by_token: Counter[bytes] = Counter()
+        for client in self._counts.open:
+            by_token[client.token] += 0 if client.closed else client.outbox.size_bytes
+        most = self._limits.unread_all_max + self._limits.unread_bytes_max
+        return by_token.total() > most and by_token[self.token] == max(by_token.values())
+
+    def limit_time(self, deadline: float) -> None:
+        """Close the connection at this time."""
+        self._scope.deadline = deadline
+
+    def cut(self, why: str, about: str = "") -> None:
+        """Close the connection, and report why."""
+        if not self.closed:
+            self.closed = True
+            self.share.pause(PAUSE_S)  # or it could connect and do the same again at once
+            self._counts.cut[about or "protocol"] += 1
+            self._troubles(f"the connection of client {self.who} is closed: {why}", about or why)
+            self._scope.cancel()
+
+    @property
+    def full(self) -> bool:
+        """Whether the client must read some replies before it gets more."""
+        size, limits = self.outbox.size_bytes, self._limits
+        return size >= limits.unread_pause_bytes or (
+            size >= LARGE_BYTES and self._counts.unread_bytes() >= limits.unread_all_max
+        )
+
+    async def wait_room(self) -> None:
+        """Wait until the client is below all limits."""
+        limits = self._limits
+        while (
+            self.full
+            or self.outstanding >= limits.outstanding_max
+            or self.outstanding_bytes >= limits.outstanding_bytes_max
+            or (self.outstanding and self._counts.waiting_bytes >= limits.outstanding_all_max)
+        ):
+            self._moved = trio.Event()
+            await self._moved.wait()
+
+    def postpone(self, again: Callable[[], None], size: int) -> bool:
+        """See `Request.postpone`."""
+        if self.closed or not self.full:
+            return False
+        self._postponed.append((again, size))
+        self.share.unanswered -= 1
+        self.share.unanswered_bytes -= size
+        return True
+
+    def rest(self, size: int, *, resting: bool) -> None:
+        """See `Request.rest`."""
+        if not self._left:
+            self.resting += 1 if resting else -1
+            self.take(-1 if resting else 1, -size if resting else size)
+            self._moved.set()
+
+    def close(self) -> None:
+        """Stop sending. Unanswered requests no longer count."""
+        self.closed = self._left = True
+        self.outbox = Outbox(0)  # a request that waits keeps this client in memory, but must not keep its replies
+        share = self.share
+        share.new_clients_from = max(share.new_clients_from, trio.current_time()) + self.outstanding * ABANDONED_S
+        self.take(-self.outstanding, -self.outstanding_bytes)
+        self._go_on()
+
+    def _go_on(self) -> None:
+        postponed, self._postponed = self._postponed, []
+        self.share.unanswered += len(postponed)
+        self.share.unanswered_bytes += sum(size for _, size in postponed)
+        for again, _ in postponed:
+            again()
+
+    def _wrote(self) -> None:
+        self._moved.set()
+        if self._postponed and not self.full:
+            self._go_on()
+
+    async def write(self, stream: Stream) -> None:
+        """Send replies until the connection breaks."""
+        with suppress(trio.BrokenResourceError):
+            await self.outbox.write_to(stream, self._wrote)
+        self._scope.cancel()
+
+
+class TcpRequest:
+    """See `Request`."""
+
+    __slots__ = ("_came", "_client", "_number", "args", "method", "role", "size", "token")
+
+    def __init__(
+        self, client: ClientConnection, number: int, method: int, args: list[Any], size: int, came: float
+    ) -> None:
+        self.method = method
+        self.args = args
+        self.role = client.role
+        self.token = client.token
+        self._number = number
+        self.size = size
+        self._came = came
+        self._client: ClientConnection | None = client
+
+    @property
+    def gone(self) -> bool:
+        """See `Request.gone`."""
+        return self._client is None or self._client.closed
+
+    def postpone(self, again: Callable[[], None]) -> bool:
+        """See `Request.postpone`."""
+        return self._client is not None and self._client.postpone(again, self.size)
+
+    def rest(self, *, resting: bool) -> None:
+        """See `Request.rest`."""
+        if self._client is not None:
+            self._client.rest(self.size, resting=resting)
+
+    def reply(self, body: Any) -> None:
+        """See `Request.reply`."""
+        client, self._client = self._client, None
+        assert client is not None, f"a second reply to a request of method {self.method}"
+        client.reply(self._number, self.size, self._came, body)

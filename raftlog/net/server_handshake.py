@@ -1,0 +1,126 @@
+"""The server's side of a handshake: TLS if the caller wants it, and the proof of the caller's token."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from socket import MSG_PEEK
+
+import trio
+
+from shardkv.raftlog.net.access import NONCE_BYTES, Access, Role, is_proven, server_proof, transcript
+from shardkv.raftlog.net.client_connection import (
+    PortCounts,
+)
+from shardkv.raftlog.net.frames import (
+    MAX_HANDSHAKE_BYTES,
+    PROTOCOLS,
+    Answer,
+    Deframer,
+    FrameError,
+    Hello,
+    Welcome,
+    WrongProtocol,
+    decode_hello,
+)
+from shardkv.raftlog.net.newcomers import STRANGER, Newcomer
+from shardkv.raftlog.net.server_limits import ServerLimits
+from shardkv.raftlog.net.tcp_link import NO_TLS, Troubles
+from shardkv.raftlog.net.tls import FIRST_BYTE, NAME_WITHIN_BYTES, Certificate, Stream, TlsStream, is_near, named_token
+
+STRANGER_BYTES = 8 << 10
+"""The most bytes that a caller may send with TLS before it has proved its token."""
+
+
+async def _proves(stream: Stream, deframer: Deframer, hello: bytes, verifier: bytes) -> bool:
+    """Whether the caller proves the token with this verifier, see `access`."""
+    nonce = os.urandom(NONCE_BYTES)
+    said = transcript(hello, stream.certificate if isinstance(stream, TlsStream) else b"")
+    challenge = Welcome(Answer.PROVE, nonce=nonce, proof=server_proof(verifier, said, nonce))
+    await stream.send_all(challenge.encode())
+    proof = await _next_frame(stream, deframer)
+    return proof is not None and is_proven(verifier, said, nonce, proof)
+
+
+async def _next_frame(stream: Stream, deframer: Deframer) -> bytes | None:
+    """The next frame of a handshake, or None if the caller closes the connection. The caller must wait for the answer
+    before it sends more."""
+    while data := await stream.receive_some(MAX_HANDSHAKE_BYTES):
+        if len(data) > 4 + MAX_HANDSHAKE_BYTES or len(bodies := deframer.feed(bytes(data))) > 1:
+            raise FrameError("more than a handshake before its answer")
+        if bodies:
+            return bodies[0]
+    return None
+
+
+@dataclass
+class Handshake:
+    """The handshakes of one port. `answer` decides whether a caller with this role is let in, and says why not.
+    `TcpServer` describes the other fields."""
+
+    cluster: bytes
+    access: Access | None
+    certificate: Certificate | None
+    encrypt: bool | None
+    limits: ServerLimits
+    counts: PortCounts
+    troubles: Troubles
+    answer: Callable[[Hello, Role], tuple[Answer, str]]
+
+    async def encrypted(self, raw: trio.SocketStream, newcomer: Newcomer) -> Stream:
+        """The connection, encrypted if the caller wants that. Its first byte says so."""
+        first_bytes = await raw.socket.recv(NAME_WITHIN_BYTES, MSG_PEEK)
+        if first_bytes.startswith(FIRST_BYTE):
+            return await self._begin_tls(raw, newcomer, named_token(first_bytes))
+        if self.encrypt:
+            await raw.send_all(Welcome(Answer.DENIED, "this cluster wants TLS: put `tls:` before the token").encode())
+            raise FrameError("it does not use TLS")
+        if self.encrypt is None and not is_near(raw):
+            await raw.send_all(Welcome(Answer.REFUSED, "this cluster wants TLS from other machines").encode())
+            raise FrameError("it is on another machine and does not use TLS")
+        return raw
+
+    async def _begin_tls(self, raw: trio.SocketStream, newcomer: Newcomer, token: bytes) -> TlsStream:
+        if self.certificate is None:
+            await raw.send_all(NO_TLS)
+            raise FrameError("it wants TLS, and this server has no certificate")
+        known = self.access is not None and self.access.find(token) is not None
+        queue = await newcomer.wait_for_tls(token if known else STRANGER)
+        if queue is None:
+            self.counts.cut["handshakes"] += 1
+            raise FrameError(f"too many TLS handshakes {'of its token' if known else 'without a known token'} wait")
+        stream = self.certificate.serve(raw)
+        if problem := self.certificate.problem:
+            self.troubles(f"the old certificate stays in use: {problem}")
+        stream.allowed_bytes = STRANGER_BYTES
+        try:
+            await stream.shake_hands(queue)
+        except ConnectionError as error:
+            raise FrameError(str(error)) from error
+        return stream
+
+    async def shake_hands(
+        self, stream: Stream, deframer: Deframer, who: str, newcomer: Newcomer
+    ) -> tuple[Hello, Role] | None:
+        """Do the handshake. Returns the caller's handshake and its role, or None if it was refused."""
+        body = await _next_frame(stream, deframer)
+        if body is None:
+            return None
+        role, protocol, signs = Role.PEER if self.access is None else Role.NOBODY, PROTOCOLS[1], False
+        try:
+            hello = decode_hello(body)
+            protocol, signs = hello.protocol, hello.signs
+            if self.access is not None and (found := self.access.find(hello.token)) is not None:
+                newcomer.set_token(hello.token)
+                role = found[1] if await _proves(stream, deframer, body, found[0]) else Role.NOBODY
+            answer, reason = self.answer(hello, role)
+        except WrongProtocol as error:
+            answer, reason = Answer.WRONG_PROTOCOL, str(error)
+        told = Welcome(answer, reason, self.cluster, limits=self.limits.frames_of(role), signs=signs)
+        await stream.send_all((told if role else Welcome(answer, reason)).encode(protocol))
+        if answer is Answer.WELCOME:
+            return hello, role
+        self.counts.refused += 1
+        self.troubles(f"refused a connection of {who}: {reason}", reason)
+        return None

@@ -1,0 +1,83 @@
+"""The limits of a peer's port."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.frames import (
+    BATCH_ITEMS,
+    LOWEST_FRAME_BYTES,
+    MAX_FRAME_BYTES,
+    MAX_ITEM_BYTES,
+    PROTOCOL_LIMITS,
+    FrameLimits,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ServerLimits:
+    """Limits of one port, in bytes and seconds. The names `outstanding` and `unread` are for limits at which a client
+    has to wait: the server reads nothing more from it until it is below them."""
+
+    handshake_s: float = 5.0
+    """How long a new connection may take to prove who it is."""
+    frame_bytes_max: int = MAX_FRAME_BYTES
+    """The longest frame of a client, and so its longest request. It can only be lowered. Peers have the default."""
+    frame_requests_max: int = BATCH_ITEMS
+    """The same for the number of requests in a frame. Clients learn both limits in the handshake."""
+    clients_of_token_max: int = 768
+    """The most clients with the same token."""
+    turn_ms: int = 1
+    """How long the server works for one token before others have their turn. See `Quota`."""
+    turn_requests: int = 64
+    """How many requests of one token it takes in that turn. With fewer, others wait less and a busy token gets less done."""
+    turn_bytes: int = 8 << 20
+    """While other tokens are served, a token with this many bytes of unanswered requests waits."""
+    clients_max: int = 896
+    """The most clients. It is lower than `connections_max`, so there is always room for peers. A sixteenth of the
+    places is only for the role `admin` and for the calls of peers, so that a token can always be removed."""
+    connections_max: int = 960
+    """The most connections, of clients and peers. Each further one closes a connection that has not proved a
+    token (see `newcomers`). Most systems allow a process 1024 open files."""
+    outstanding_max: int = 1024
+    """Unanswered requests of one client."""
+    outstanding_bytes_max: int = 8 << 20
+    """Bytes of the unanswered requests of one client."""
+    outstanding_all_max: int = 64 << 20
+    """Bytes of the unanswered requests of all clients. Every client may always have one request."""
+    unread_pause_bytes: int = 4 << 20
+    """Bytes of replies that one client has not read."""
+    unread_all_max: int = 32 << 20
+    """Bytes of replies that all clients together have not read. A client with less than `LARGE_BYTES` need not wait."""
+    unread_bytes_max: int = 64 << 20
+    """A client with more unread replies is disconnected. This is higher than the limit at which it waits, because
+    requests that were already read are still answered. All clients together may have this plus `unread_all_max`. Above
+    that, the token with the most unread bytes loses the clients that do not read."""
+    arriving_bytes_max: int = 64 << 20
+    """Bytes of incomplete requests, of all clients. Only requests longer than `RECEIVE_BYTES` count. Above this
+    limit, the token with the most such bytes loses the client whose request began first."""
+    held_bytes_max: int = 32 << 20
+    """Bytes of one token's long frames that have arrived and are not handled yet. Above this, its clients wait."""
+    arriving_s: float = 60.0
+    """How long a request may take to arrive completely."""
+    idle_s: float = 600.0
+    """A client that sends nothing for this long, and waits for nothing, is disconnected. Its next call connects again."""
+    silence_s: float = 30.0
+    """A client or peer that reads nothing for this long is disconnected."""
+
+    def __post_init__(self) -> None:
+        ranges = (
+            ("frame_bytes_max", LOWEST_FRAME_BYTES, MAX_FRAME_BYTES, ""),
+            ("frame_requests_max", 1, BATCH_ITEMS, ""),
+            ("clients_max", 0, self.connections_max - 1, " (below connections_max)"),
+            ("unread_bytes_max", MAX_ITEM_BYTES + 65, 1 << 40, ""),
+            ("unread_pause_bytes", 0, self.unread_bytes_max - 1, " (below unread_bytes_max)"),
+        )
+        for name, least, most, why in ranges:
+            if not least <= getattr(self, name) <= most:
+                raise ValueError(f"{name} must be {least}..{most}{why}, not {getattr(self, name)}")
+
+    def frames_of(self, role: Role) -> FrameLimits:
+        """The limits for the frames of a caller."""
+        return PROTOCOL_LIMITS if role is Role.PEER else FrameLimits(self.frame_bytes_max, self.frame_requests_max)

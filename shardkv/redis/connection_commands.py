@@ -1,0 +1,81 @@
+"""The commands that need no key, and nothing of the port but their own connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shardkv.redis.actions import (
+    WORD_BYTES,
+    RedisError,
+    wrong_number,
+)
+from shardkv.redis.connection import Connection
+from shardkv.redis.databases import DATABASES
+from shardkv.redis.scripts import SCRIPTS, script_of
+
+NAME_BYTES = 1024
+"""The longest name that a client may give itself."""
+
+
+def ping(_: Connection, *words: bytes) -> bytes | str:
+    """PING [message]."""
+    if len(words) > 1:
+        raise wrong_number(b"PING")
+    return words[0] if words else "PONG"
+
+
+def too_long(connection: Connection) -> str:
+    """The reply to a command that was too long to be read."""
+    if connection.reader.was_dropped:
+        raise RedisError("TRYAGAIN nothing was done: too many long commands wait for this token")
+    most = connection.reader.limit_bytes / (1 << 20)
+    raise RedisError(f"ERR a command has at most {most:.3g} MiB, and each argument counts {WORD_BYTES} bytes more")
+
+
+def end_connection(connection: Connection, *_: bytes) -> str:
+    """QUIT."""
+    connection.ends = True
+    return "OK"
+
+
+def set_name(connection: Connection, name: bytes) -> None:
+    """Give the connection a name."""
+    if len(name) > NAME_BYTES:
+        raise RedisError(f"ERR a name has at most {NAME_BYTES} bytes")
+    connection.name = name
+
+
+def client_command(connection: Connection, what: bytes, *words: bytes) -> Any:
+    """CLIENT, with its subcommands."""
+    match what.upper(), words:
+        case b"ID", ():
+            return connection.number
+        case b"GETNAME", ():
+            return connection.name or None
+        case b"SETNAME", (name,):
+            set_name(connection, name)
+        case b"SETINFO" | b"NO-EVICT" | b"NO-TOUCH", _:
+            pass
+        case _:
+            raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")
+    return "OK"
+
+
+def config_command(_: Connection, what: bytes, *names: bytes) -> dict[bytes, bytes]:
+    """CONFIG GET: what redis-benchmark asks for."""
+    if what.upper() != b"GET":
+        raise RedisError("ERR the settings of a peer are in its settings file")
+    known = {b"save": b"", b"appendonly": b"yes", b"databases": b"%d" % DATABASES}
+    return {name: value for name, value in known.items() if name in map(bytes.lower, names)}
+
+
+def script_command(_: Connection, what: bytes, *words: bytes) -> Any:
+    """SCRIPT LOAD, EXISTS and FLUSH."""
+    match what.upper(), words:
+        case b"LOAD", (text,):
+            return script_of(text)
+        case b"EXISTS", _:
+            return [int(word.lower() in SCRIPTS) for word in words]
+        case b"FLUSH", _:
+            return "OK"
+    raise RedisError(f"ERR unknown subcommand '{what.decode('latin-1'):.128}'")

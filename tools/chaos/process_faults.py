@@ -1,0 +1,374 @@
+"""Faults of processes: kills, pauses, restarts and wrong wall clocks."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+
+import trio
+
+import shardkv
+from shardkv.client.in_flight import call_each
+from shardkv.config import shard_of
+from shardkv.errors import KvError, leaves
+from shardkv.peer.status import WAS_OLD, PeerStatus
+from shardkv.places import RUN_FOLDER
+from shardkv.raftlog.sessions import SESSIONS_MAX
+from shardkv.tools.chaos.arena import Arena
+from shardkv.tools.chaos.arena import NotStruck as NotStruck
+from shardkv.tools.chaos.change_faults import (
+    CHANGED_S,
+    client_of,
+)
+from shardkv.tools.chaos.clocked_peer import SEEN_S
+from shardkv.tools.chaos.cluster import is_first, own, set_clock
+from shardkv.tools.chaos.fault import Fault, Kind
+from shardkv.tools.cluster.processes import ProcessError
+from shardkv.tools.cluster.remote import peer_calls
+
+LEFT_BEHIND_S = 60.0
+"""How long a follower may be away until it needs a snapshot."""
+FILLED_S = 20.0
+"""How long a peer that was put back to an old copy may need to catch up."""
+ACKNOWLEDGED_S = 0.3
+"""After this time, a leader has the acknowledgement of what a follower has committed."""
+CLOCK_STEPS_S = (-86_400, -3_600, -5, 5, 3_600, 86_400)
+NOTICED_S = 1.5
+"""After this time an idle peer has noticed that its clock was set, and has stored the time again."""
+ELECTED_S = 20.0
+"""How long a call may take while its group elects a leader."""
+LONG_S, BRIEF_S, AWAY_S = 1800.0, 1.0, 2.5
+"""The times to live of two keys, and for how long their peers are away."""
+
+
+@asynccontextmanager
+async def kill_one(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill any peer."""
+    name = rng.choice(arena.names())
+    await arena.kill([name])
+    yield name
+
+
+@asynccontextmanager
+async def kill_minority(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill the largest minority of each group. All groups must continue."""
+    names = [name for gid in arena.gids for name in rng.sample(arena.names(gid), (len(arena.names(gid)) - 1) // 2)]
+    if not names:
+        raise NotStruck("each group has fewer than three members")
+    await arena.kill(names)
+    yield ", ".join(names)
+
+
+@asynccontextmanager
+async def kill_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill the leader of a group, and measure how long it takes until there is another one."""
+    gid = rng.choice(arena.gids)
+    name = await arena.some_leader(gid)
+    begun = trio.current_time()
+    await arena.kill([name])
+    yield name
+    if len(arena.names(gid)) > 2 and arena.has_leaders:
+        with trio.move_on_after(5.0):
+            while await arena.leader(gid) is None:
+                await trio.sleep(0.02)
+            arena.measured("a leader after kill -9 of the last", trio.current_time() - begun)
+
+
+@asynccontextmanager
+async def kill_all(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill all peers of a group, or of all groups."""
+    if rng.random() < 0.3:
+        await arena.kill(arena.names())
+        yield "all"
+    else:
+        gid = rng.choice(arena.gids)
+        await arena.kill(arena.names(gid))
+        yield f"group {gid}"
+
+
+@asynccontextmanager
+async def leave_behind(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill a follower, and wait until the others have compacted entries that it needs."""
+    gid = rng.choice([gid for gid in arena.gids if gid])
+    leader = await arena.some_leader(gid)
+    name = rng.choice([name for name in arena.names(gid) if name != leader])
+    before = await own(arena).cluster.peer(name)
+    if before is None:
+        raise NotStruck(f"{name} does not answer")
+    await arena.kill([name])
+    others = {other: address for other, address in own(arena).cluster.addresses(gid).items() if other != name}
+    left_behind = False
+    with trio.move_on_after(LEFT_BEHIND_S):
+        while not left_behind:
+            await trio.sleep(0.5)
+            statuses = (await peer_calls.peer_statuses(own(arena).rpc, others)).values()
+            leading = [status for status in statuses if status["role"] == "leader"]
+            left_behind = any(status["log_from"] > before["last"][1] + 1 for status in leading)
+    if not left_behind:
+        raise NotStruck(f"in {LEFT_BEHIND_S:.0f} s nothing was dropped that {name} needs")
+    yield name
+
+
+@asynccontextmanager
+async def old_copy(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Put a follower back to a copy of its databases, while all other peers stay up. If its leader stays too, the follower
+    must find that out, and be filled again."""
+    gid = rng.choice([gid for gid in arena.gids if gid] or arena.gids)
+    if len(arena.names(gid)) < 3:
+        raise NotStruck("the group has fewer than three members")
+    leader = await arena.some_leader(gid)
+    name = rng.choice([name for name in arena.names(gid) if name != leader])
+    files = [arena.folder / name / part / "data.mdb" for part in ("log", "state")]
+    with tempfile.TemporaryDirectory(prefix="copy-", dir=arena.folder / RUN_FOLDER) as folder:
+        copies = [Path(folder) / file.parent.name for file in files]
+        await arena.kill([name])
+        await trio.to_thread.run_sync(_copy_synced, files, copies)
+        before = await _status_when(arena, leader, lambda status: status["role"] == "leader")
+        await arena.start([name])
+        first = await _status_when(arena, name, lambda status: status["commit"] > before["last"][1])
+        await _status_when(arena, name, lambda status: status["commit"] > first["last"][1])
+        await trio.sleep(ACKNOWLEDGED_S)
+        await arena.kill([name])
+        # The others must have all that it had: if they elect another leader now, nobody has the proof.
+        now = await _status_when(arena, leader, lambda status: status["role"] == "leader")
+        await _status_when(arena, leader, lambda status: status["commit"] > now["last"][1])
+        await trio.to_thread.run_sync(_copy_synced, copies, files)
+    await arena.start([name])
+    try:
+        await _status_when(arena, name, lambda status: WAS_OLD in status["repaired"] and status["health"] == "ok")
+    except NotStruck:
+        await _status_when(arena, leader, lambda status: status["term"] == before["term"])
+        arena.findings.append(f"{name} was put back to an old copy, and was not filled again in {FILLED_S:.0f} s")
+    yield name
+
+
+async def _status_when(arena: Arena, name: str, holds: Callable[[PeerStatus], bool]) -> PeerStatus:
+    """The first status of a peer for which this holds. Raises `NotStruck` after `FILLED_S`."""
+    with trio.move_on_after(FILLED_S):
+        while (status := await own(arena).cluster.peer(name)) is None or not holds(status):
+            await trio.sleep(0.05)
+        return status
+    raise NotStruck(f"{name} had no writes in {FILLED_S:.0f} s, or its group has another leader")
+
+
+def _copy_synced(sources: list[Path], targets: list[Path]) -> None:
+    for source, target in zip(sources, targets, strict=True):
+        with source.open("rb") as old, target.open("wb") as new:
+            shutil.copyfileobj(old, new, 1 << 20)
+            new.flush()
+            os.fsync(new.fileno())  # a later fault may lose what is not synced
+
+
+@asynccontextmanager
+async def _paused(arena: Arena, names: list[str]) -> AsyncIterator[str]:
+    for name in names:
+        arena.signal(name, signal.SIGSTOP)
+    try:
+        yield ", ".join(names)
+    finally:
+        for name in names:
+            arena.signal(name, signal.SIGCONT)
+
+
+@asynccontextmanager
+async def pause_leader(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Pause a leader with SIGSTOP. Afterwards it must notice that it no longer leads."""
+    async with _paused(arena, [await arena.some_leader(rng.choice(arena.gids))]) as text:
+        yield text
+
+
+@asynccontextmanager
+async def pause_some(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Pause some or all peers of a group with SIGSTOP."""
+    names = arena.names(rng.choice(arena.gids))
+    async with _paused(arena, sorted(rng.sample(names, rng.randint(1, len(names))))) as text:
+        yield text
+
+
+@asynccontextmanager
+async def clock_step(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Change the wall clocks of some peers, at most one of each group, and change them back."""
+    names = [name for name in arena.names() if is_first(name)]
+    names = sorted(rng.sample(names, rng.randint(1, len(names))))
+    step = rng.choice(CLOCK_STEPS_S)
+    for name in names:
+        set_clock(arena.folder, name, step)
+    await trio.sleep(SEEN_S)
+    try:
+        yield f"{step:+d} s: {', '.join(names)}"
+    finally:
+        for name in names:
+            set_clock(arena.folder, name, 0)
+
+
+@asynccontextmanager
+async def _keys_expire_on_time(arena: Arena) -> AsyncIterator[None]:
+    """The block takes all shard groups away for `AWAY_S`. One key must then have the right time left, and another one must
+    be gone."""
+    controllers, brief, long = client_of(arena), b"{time}brief", b"{time}long"
+    error = None
+    try:
+        async with shardkv.connect(list(own(arena).cluster.addresses(0).values()), deadline_s=CHANGED_S) as kv:
+            before, began = await controllers.query(deadline_s=CHANGED_S), trio.current_time()
+            await kv.put(long, b"", ttl=LONG_S)
+            await kv.put(brief, b"", ttl=BRIEF_S)
+            yield
+            read = await kv.get(brief, default=None)
+            left_s = await kv.get(long, default=None) and await kv.ttl(long)
+            passed_s = trio.current_time() - began
+            after = await controllers.routing(deadline_s=CHANGED_S)
+    except* KvError as group:
+        error = leaves(group)[0]
+    if error is not None:
+        raise NotStruck(f"keys that expire were not checked: {error}") from error
+    if not left_s or left_s < LONG_S - 1.1 * passed_s - 1:
+        arena.findings.append(f"a key for {LONG_S:g} s has {left_s or 0:.0f} s left after {passed_s:.0f} s")
+    # The time does not count for which the last step of a move waits in the socket of a paused peer.
+    shard = shard_of(brief, len(before.shards))
+    owners = {config.shards[shard] for config in (before, after.current, after.next) if config is not None}
+    if read is not None and len(owners) == 1 and after.current.num <= before.num + 1:
+        arena.findings.append(f"a key for {BRIEF_S:g} s was read after more than {AWAY_S:g} s")
+
+
+def _shard_peers(arena: Arena) -> list[str]:
+    return [member.name for member in arena.members() if member.group]
+
+
+@asynccontextmanager
+async def clock_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Set the wall clocks of all shard groups, and then kill and start their peers. The step is no downtime."""
+    names, step = _shard_peers(arena), rng.choice((-3_600, 3_600, 86_400))
+    try:
+        async with _keys_expire_on_time(arena):
+            for name in names:
+                set_clock(arena.folder, name, step)
+            await trio.sleep(NOTICED_S)
+            await arena.kill(names)
+            await trio.sleep(AWAY_S - NOTICED_S)
+            await arena.start(names)
+        yield f"{step:+d} s"
+    finally:
+        for name in names:
+            set_clock(arena.folder, name, 0)
+    await trio.sleep(NOTICED_S)  # or the next kill would make downtime of it
+
+
+@asynccontextmanager
+async def suspend(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Pause all shard groups at once. Their clocks go on, as the one that a peer uses does during a suspend."""
+    async with _keys_expire_on_time(arena), _paused(arena, _shard_peers(arena)):
+        await trio.sleep(AWAY_S)
+    yield "all shard groups"
+
+
+@asynccontextmanager
+async def controllers_down(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Kill the only controller that a client was given: it must find the others. Then kill them, too, and the leader of the
+    client's group, which is started again at once. The client's calls must go on, unless its shard was moving."""
+    controllers, key, given = client_of(arena), b"{outage}key", await arena.some_leader(0)
+    async with shardkv.connect(own(arena).cluster.address(given), deadline_s=ELECTED_S) as kv:
+        try:
+            before = await controllers.query(deadline_s=CHANGED_S)
+            await kv.put(key, b"before")
+        except KvError as error:
+            raise NotStruck(f"the client could not begin: {error}") from error
+        await arena.kill([given])
+        with trio.move_on_after(ELECTED_S) as asking:
+            if len(arena.names(0)) > 2:
+                await kv._router.refresh()
+        if asking.cancelled_caught:
+            arena.findings.append(f"a client that was given {given} found no other controller in {ELECTED_S:g} s")
+        leader = await arena.some_leader(kv._router.owner(key))
+        await arena.kill([leader, *(name for name in arena.names(0) if name != given)])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(arena.start, [leader])
+            failure = await _failure_of_calls(kv, key)
+    if failure:
+        await arena.start(arena.names(0))
+        after = await controllers.routing(deadline_s=CHANGED_S)
+        if after.next is None and after.current.num == before.num:
+            arena.findings.append(f"while the controllers were down, a call to a group that is well failed: {failure}")
+    yield f"all controllers, and {leader}"
+
+
+async def _failure_of_calls(kv: shardkv.Client, key: bytes) -> str:
+    """Why a lock, a put, a get or a watch has failed, or "" if none has."""
+    with trio.move_on_after(2 * ELECTED_S):
+        try:
+            async with kv.lock(key + b" lock", ttl=CHANGED_S, deadline_s=ELECTED_S) as lock:
+                await kv.put(key, b"after", lock=lock)
+            await kv.get(key)
+            await anext(kv.watch(key))
+        except KvError as error:
+            return repr(error)
+        return ""
+    return f"no end after {2 * ELECTED_S:g} s"
+
+
+@asynccontextmanager
+async def aged_shard(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """More clients write to a shard than it remembers. Then its peers are paused, so that a new client sends its first
+    requests twice. Its write must not end in `Maybe`."""
+    key = b"{aged}key"
+    async with shardkv.connect(list(own(arena).cluster.addresses(0).values())) as kv:
+        visitors = [shardkv.Client(kv._router, deadline_s=CHANGED_S) for _ in range(SESSIONS_MAX + 2)]
+
+        async def first_write() -> None:
+            try:
+                await visitors[-1].put(key, b"first")
+            except KvError as error:
+                arena.findings.append(f"the first write of a client to an aged shard has failed: {error!r}")
+
+        await call_each(visitors[:-1], lambda visitor: visitor.put(key, b""))
+        async with trio.open_nursery() as nursery, _paused(arena, arena.names(kv._router.owner(key))):
+            nursery.start_soon(first_write)
+            await trio.sleep(0.5)
+    yield f"{SESSIONS_MAX + 1} clients"
+
+
+@asynccontextmanager
+async def rolling_restart(arena: Arena, rng: Random) -> AsyncIterator[str]:
+    """Stop the peers of a group and start them again, one after another. Each leader hands over before it stops."""
+    gid = rng.choice(arena.gids)
+    names = arena.names(gid)
+    for name in rng.sample(names, len(names)):
+        arena.dead.add(name)
+        try:
+            await arena.stop(name)
+        except ProcessError as error:
+            raise NotStruck(str(error)) from error  # it has ended by itself, which is looked into later
+        await arena.start([name])
+        await arena.some_leader(gid)
+    yield f"group {gid}"
+
+
+PROCESS_FAULTS = [
+    Fault("kill-one", Kind.KILL, "kill -9 of one peer", kill_one),
+    Fault("kill-minority", Kind.KILL, "kill -9 of a minority of every group at once", kill_minority),
+    Fault("kill-leader", Kind.KILL, "kill -9 of a group's leader", kill_leader),
+    Fault("kill-all", Kind.KILL, "kill -9 of a whole group, or of everything", kill_all),
+    Fault("leave-behind", Kind.RESTART, "kill -9 of a follower until it needs a snapshot", leave_behind, bulk=True),
+    Fault("old-copy", Kind.RESTART, "a follower is put back to a copy of its databases", old_copy, own=True),
+    Fault("pause-leader", Kind.PAUSE, "SIGSTOP of a leader, then SIGCONT", pause_leader, last_s=(0.2, 1.5)),
+    Fault("pause-some", Kind.PAUSE, "SIGSTOP of some or all peers of a group", pause_some, last_s=(0.2, 1.5)),
+    Fault("clock-step", Kind.CLOCK, "wall clocks jump by seconds, an hour or a day, and back", clock_step, own=True),
+    Fault(
+        "clock-restart", Kind.CLOCK, "wall clocks are set, then all shard groups restart", clock_restart, sharded=True
+    ),
+    Fault("suspend", Kind.PAUSE, "SIGSTOP of all shard groups while a key expires", suspend, sharded=True),
+    Fault(
+        "controllers-down",
+        Kind.RESTART,
+        "kill -9 of all controllers and a group's leader",
+        controllers_down,
+        sharded=True,
+    ),
+    Fault("aged-shard", Kind.PAUSE, "SIGSTOP of a group that has forgotten sessions", aged_shard, sharded=True),
+    Fault("rolling-restart", Kind.RESTART, "a graceful stop and a start of each peer of a group", rolling_restart),
+]
