@@ -11,7 +11,7 @@ from tests.tidy_rules import Source, Tree, is_name
 # From the ground up. A part imports itself and the lines above it, but no other part of its own line.
 LAYERS = {
     "shardkv": (
-        "user_files",
+        "user_files shell",
         "version errors systems places",
         "config compiled",
         "limits",

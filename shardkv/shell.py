@@ -1,0 +1,69 @@
+"""Commands that we print for people to paste into a shell. `command` builds every one that has a variable part.
+
+Messages put a command between backticks, and may be squeezed into one line. So a command never contains a backtick, an
+unprintable character, or two spaces in a row, whatever its arguments contain.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+
+Word = str | bytes | int | os.PathLike[str]
+
+
+def command(start: str, /, *arguments: Word, **options: Word | Sequence[Word] | None) -> str:
+    """One line for a POSIX shell: `command("shardkv peer start", name, dir=folder)`.
+
+    `start` is taken as it is. An option's name has `_` for `-`, and may end with one, as in `from_`. True gives a flag, None
+    and False leave the option out, and a list or tuple repeats it.
+
+    Pass paths as `Path`: one that begins with a dash gets `./`. If another argument begins with a dash, all arguments come
+    last, after `--`. No program can be given a zero byte, so pass such keys in hex.
+    """
+    named = []
+    for name, given in options.items():
+        option = "--" + name.rstrip("_").replace("_", "-")
+        for value in [given] if given is None or isinstance(given, str | bytes | int | os.PathLike) else given:
+            if value is True:
+                named.append(option)
+            elif value is not None and value is not False:
+                text = _text(value)
+                named.append(option + ("=" if text.startswith("-") else " ") + _quoted(text))
+    texts = [_text(argument) for argument in arguments]
+    plain = [_quoted(text) for text in texts]
+    words = [*named, "--", *plain] if any(text.startswith("-") for text in texts) else [*plain, *named]
+    return " ".join([start, *words]).strip()
+
+
+def wrapped(text: str, width: int, first: str = "", rest: str = "") -> list[str]:
+    """The lines of a paragraph, indented by `first` and `rest`. A command between backticks stays in one line."""
+    lines: list[str] = []
+    for space, word in re.findall(r"(\s*)((?:(?<![^\s(])`[^`]*`|\S)+)", text):
+        gap = " " * len(space)
+        if not lines:
+            lines.append(first + gap + word)
+        elif len(lines[-1] + gap + word) <= width:
+            lines[-1] += gap + word
+        else:
+            lines.append(rest + word)
+    return lines
+
+
+def _text(word: Word) -> str:
+    if isinstance(word, int):
+        return str(word)
+    text = os.fsdecode(word)
+    return f"./{text}" if isinstance(word, os.PathLike) and text.startswith(("-", "~")) else text
+
+
+def _quoted(text: str) -> str:
+    if re.fullmatch(r"(?!=)[\w@%+=:,./-]+", text):  # zsh expands a leading =
+        return text
+    if text.isprintable() and "`" not in text:
+        return "'" + re.sub("(?<= ) ", "'' ", text.replace("'", r"'\''")) + "'"
+    # Debian's sh does not know $'...'. Only newlines at the end need that form, because $(...) drops them.
+    body = text.rstrip("\n")
+    escaped = re.sub(rb"^-|[^\w./-]", lambda found: b"\\%03o" % found[0][0], os.fsencode(body)).decode()
+    return f"\"$(printf '{escaped}')\"" + r"$'\n'" * (len(text) - len(body))
