@@ -14,6 +14,7 @@ import pytest
 
 from shardkv.tools.pytest_plugin.items import Verdict, command, is_simulated, state_if_any, state_of, uses
 from shardkv.tools.pytest_plugin.options import given, spelled
+from shardkv.tools.pytest_plugin.replay import fails_softly, replay
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.sweep import Ending, Play, Sweep
@@ -86,44 +87,12 @@ def _failure_lines(item: pytest.Item, sweep: Sweep) -> list[str]:
     return lines
 
 
-def _play_unreported(item: Any, failed: dict[Play, pytest.TestReport], play: Play) -> Ending:
-    """Play a test with new fixtures; those of wider scopes stay. pytest has no public way to do that."""
-    from _pytest.runner import CallInfo
-
-    from shardkv.tools.simnet.sweep import Ending
-
-    state, ending, properties = state_of(item), Ending(), list(item.user_properties)
-    state.play, state.reported = play, False
-    for when, more in (("setup", {}), ("call", {}), ("teardown", {"nextitem": item.parent})):
-        if when == "call" and ending != Ending():
-            continue
-        hook = partial(getattr(item.ihook, f"pytest_runtest_{when}"), item=item, **more)
-        call = CallInfo.from_call(hook, when, (pytest.exit.Exception, KeyboardInterrupt))  # type: ignore[arg-type]
-        report = item.ihook.pytest_runtest_makereport(item=item, call=call)
-        if (call.excinfo is not None or _fails_softly(report)) and not ending.error:
-            failed[play], ending = report, _ending(call.excinfo, report)
-    state.reported = True
-    item.user_properties[:] = properties
-    item._report_sections.clear()
-    if item.cls is not None:  # `self` is new, too
-        vars(item).pop("_instance", None)
-        item._obj = None
-    item._initrequest()
+def _play_unreported(item: pytest.Item, failed: dict[Play, pytest.TestReport], play: Play) -> Ending:
+    state_of(item).play = play
+    ending, report = replay(item)
+    if report is not None:
+        failed[play] = report
     return ending
-
-
-def _fails_softly(report: pytest.TestReport) -> bool:
-    """Without an exception: plugins for checks that let a test go on do that."""
-    return report.failed and not str(report.longrepr).startswith("[XPASS(strict)]")
-
-
-def _ending(raised: Any, report: pytest.TestReport) -> Ending:
-    from shardkv.tools.simnet.sweep import Ending
-
-    if raised is not None and raised.errisinstance(pytest.skip.Exception):
-        return Ending(skipped=True)
-    text = (str(report.longrepr) if raised is None else raised.exconly(tryshort=True)).strip() or "failed"
-    return Ending(text.splitlines()[0], stops=text.startswith("Failed: Timeout"))  # pytest-timeout strikes only once
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -138,7 +107,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         if play is not None and (missed := play.missed()):
             problem, verdict.summary = missed, verdict.summary if play.expected else "no point was tried"
         setattr(report, SUMMARY, verdict.summary)
-    if report.when == verdict.fails_in and call.excinfo is None and not _fails_softly(report):
+    if report.when == verdict.fails_in and call.excinfo is None and not fails_softly(report):
         problem = problem or "The same play has not passed before, and passes now: something outlives a play."
     if problem and not (report.failed and call.excinfo is not None):
         report.outcome, report.longrepr = "failed", problem
