@@ -19,6 +19,7 @@ from tests.garbage import without_collections
 from tests.no_skips import NoSkips
 from tests.tidy_rules import LINKED
 
+pytest.register_assert_rewrite("tests.support")
 share_token()
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # started by a script, with `&`: some tests press Ctrl-C

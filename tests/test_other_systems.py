@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from shardkv.tools.cli.main import NEED_LINUX
-from tests.test_readme import ROOT, Shell
+from tests.support.pages import ROOT, Shell
 
 USE = """
 def use(kv):

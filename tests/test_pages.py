@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
-import click
 import pytest
 from click.testing import CliRunner
 
@@ -21,9 +20,8 @@ import shardkv
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
-from shardkv.tools.demos import stories
 from tests.reference.pages import api_section
-from tests.test_readme import ROOT, SAVED, Shell, commands
+from tests.support.pages import ROOT, SAVED, Shell, commands, parse
 
 PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("*.md"))}
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
@@ -154,24 +152,6 @@ def test_every_command_has_the_options_that_the_page_says(page: str) -> None:
     assert "```python" not in SAVED.sub("", text) or page in ELSEWHERE, "no test runs the programs of this page"
     others = re.sub(r"^```(sh|console|)\n.*?^```$", "", text, flags=re.DOTALL | re.MULTILINE)
     assert not re.findall(r"^(?:    )?(?:\$ .*|shardkv [a-z]+ .*)$", others, re.MULTILINE) or page in ELSEWHERE
-
-
-def parse(words: list[str]) -> None:
-    """As the command line does it, but run nothing."""
-    command: click.Command | None = cli
-    context = None
-    while isinstance(command, click.Group):
-        if command.name == "inspect" and Path(words[0]).name in (*stories.STORIES, "shardkv-data"):
-            words = ["verdict", *words]
-        name, *words = words
-        command = command.get_command(click.Context(command), name)
-        assert command is not None, name
-        context = click.Context(command, parent=context)
-    assert command is not None
-    try:
-        command.make_context(command.name, words)
-    except click.BadParameter as wrong:
-        assert "does not exist" in wrong.message, wrong.message  # a file that the reader has by then
 
 
 LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)")

@@ -3,9 +3,7 @@ figures are those of the pages."""
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -13,69 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.measure import demo_picture
+from tests.support.pages import ROOT, SAVED, Shell, blocks, commands, typed
 from tests.tools.installed import copy_without_links
-
-ROOT = Path(__file__).resolve().parent.parent
-LIMIT_S = 90.0
-SAVED = re.compile(r"Save it as `(\S+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
-"""A file that the reader makes."""
-
-
-def blocks(text: str, language: str = "sh") -> list[str]:
-    """The code blocks of a language."""
-    return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)
-
-
-def commands(block: str) -> list[str]:
-    """The commands of a block, continued lines joined."""
-    lines = block.replace("\\\n", " ").splitlines()
-    return [line.split("  #")[0].strip() for line in lines if line.strip() and not line.strip().startswith("#")]
-
-
-class Shell:
-    """Runs commands in one directory, some in the background; ends what it started, by its id."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.background: list[subprocess.Popen[bytes]] = []
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        self.environment = {**{k: v for k, v in os.environ.items() if not k.startswith("SHARDKV_")}, "PATH": path}
-
-    def run(self, line: str, code: int = 0) -> str:
-        if line.endswith("&"):
-            words = line.rstrip("& ").split()
-            quiet = subprocess.DEVNULL
-            self.background.append(
-                subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=quiet, stderr=quiet)
-            )
-            return ""
-        done = subprocess.run(
-            ["bash", "-c", line],
-            cwd=self.folder,
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=LIMIT_S,
-        )
-        assert done.returncode == code, f"{line}: exit code {done.returncode}\n{done.stdout}"
-        return done.stdout
-
-    def end(self) -> None:
-        for process in self.background:
-            process.send_signal(signal.SIGTERM)
-        for process in self.background:
-            assert process.wait(timeout=30) == 0
-        for cluster in self.folder.glob("*/cluster.toml"):
-            line = f"shardkv down --dir {cluster.parent.name}"
-            subprocess.run(["bash", "-c", line], cwd=self.folder, env=self.environment, capture_output=True)
-
-
-def typed(page: str) -> list[str]:
-    """What a reader types, in its order."""
-    lines = [line for block in blocks(page) for line in commands(block)]
-    return [line for line in lines if not line.startswith("export PATH")]
 
 
 def saved(name: str) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
-from tests.test_readme import ROOT
+from tests.support.pages import ROOT
 
 
 def crashes(*words: str, code: int = 0) -> str:

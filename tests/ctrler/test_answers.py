@@ -3,79 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
-from typing import Any
 
 import pytest
 import trio
 
-from shardkv.client.api import Client
-from shardkv.ctrler.api import Control, ControllerClient
-from shardkv.ctrler.moves import Mover, ShardGroup
-from shardkv.errors import KvError, Refused
+from shardkv.ctrler.api import Control
+from shardkv.errors import Refused
 from shardkv.raftlog.net.access import Role, Token
-from shardkv.replies import Reply
-from shardkv.tools.sim.cluster import SimCluster, start_cluster
+from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.support.reconfiguration import Operator
 
 REQUEST = b"r" * 16
-
-
-class Operator:
-    """A cluster with groups 1 and 2, and a client of its controllers."""
-
-    def __init__(self, cluster: SimCluster, nursery: trio.Nursery) -> None:
-        self.cluster, self.nursery, self.net = cluster, nursery, cluster._world.net
-        rpc = self.net.rpc(cluster._world._host("operator"))
-        self.client = ControllerClient(rpc, cluster.store._addresses, cluster._world.rng("operator"))
-
-    async def begin(self, change: Callable[[], Awaitable[int]]) -> None:
-        async def ask() -> None:
-            with suppress(KvError):
-                await change()
-
-        self.nursery.start_soon(ask)
-        await trio.sleep(2)
-
-    async def join_a_stopped_group(self, gid: int, request: bytes | None = None) -> None:
-        other = self.cluster.controller_client()
-        await self.begin(partial(other.join, {gid: self.cluster._servers(gid)}, request=request))
-
-    def lose_replies(self, method: Control) -> None:
-        """For a second, each time the client calls this method."""
-        call = self.client._call
-
-        async def heal() -> None:
-            await trio.sleep(1)
-            self.net.heal()
-
-        async def lossy(*args: Any) -> Any:
-            if args[0] is method:
-                for peer in self.cluster.store._addresses:
-                    self.net.block(peer, "operator")
-                self.nursery.start_soon(heal)
-            return await call(*args)
-
-        self.client._call = lossy  # type: ignore[method-assign, assignment]
-
-    async def move_to_a_group_that_is_then_cut_off(self, patch: pytest.MonkeyPatch) -> tuple[Client, bytes]:
-        """Group 2 installs a shard, and the controllers never hear that. Returns a client, and a key of the shard."""
-        config = await self.client.query()
-        shard = config.shards_of(1)[0]
-        command = Mover._command
-
-        async def cut(mover: Mover, group: ShardGroup, step: str, sent: Any) -> Reply:
-            if step == "install":
-                patch.undo()
-                await command(mover, group, step, sent)
-                for peer in self.cluster._servers(2):
-                    self.net.isolate(peer, self.cluster.store._addresses)
-            return await command(mover, group, step, sent)
-
-        patch.setattr(Mover, "_command", cut)
-        await self.begin(partial(self.client.move, shard, 2))
-        return self.cluster.client(), next(key for n in range(99) if config.shard_of(key := b"k%d" % n) == shard)
 
 
 def play(body: Callable[[Operator], Awaitable[None]]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -13,70 +12,11 @@ from shardkv.ctrler.config_store import NEXT, Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.ctrler.moves import SILENCE_S, Mover
 from shardkv.errors import Maybe, Refused, Unavailable
-from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.shards import State
 from shardkv.protocol import Keep, decode_command
 from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import SimWorld, simulate
+from tests.support.reconfiguration import outcome_of, serves_all, serving, stops_at, with_two_groups
 
-KEYS = [b"k%d" % number for number in range(24)]
 REQUEST = b"join-2"
-
-
-def with_two_groups(body: Callable[[SimCluster, Controller], Awaitable[None]], *, seed: int = 1) -> None:
-    """Group 1 owns all and holds the keys; groups 2 and 3 run."""
-
-    async def whole(world: SimWorld) -> None:
-        cluster = SimCluster(world, shards=4, page_bytes=1)
-        controller = cluster._controller().controller
-        await cluster._set_up(controller)
-        for gid in (2, 3):
-            cluster.start_group(gid)
-            await cluster.group(gid).wait_leader()
-        client = cluster.client()
-        for key in KEYS:
-            await client.put(key, b"v")
-        await body(cluster, controller)
-
-    simulate(whole, limit_s=200.0, seed=seed)
-
-
-async def serving(cluster: SimCluster, gid: int) -> dict[int, int]:
-    """shard -> its rows, of those that a group serves."""
-    group = cluster.group(gid)
-    peer = group.peers[await group.wait_leader()]
-    assert isinstance(peer.machine, GroupMachine)
-    records = {shard: peer.machine.record(peer.node.view, shard) for shard in range(4)}
-    return {shard: record.rows for shard, record in records.items() if record.state is State.SERVING}
-
-
-async def serves_all(cluster: SimCluster) -> None:
-    client = cluster.client(deadline_s=5.0)
-    for key in KEYS:
-        assert (await client.get(key))[0] == b"v"
-        await client.put(key, b"v")
-
-
-def stops_at(patch: pytest.MonkeyPatch, step: str, then: Callable[[], None], *, after: bool = False) -> None:
-    """`then` is called once, when a move comes to this step, or once the group has answered it."""
-    command, called = Mover._command, []
-
-    async def watched(self: Mover, group: Any, what: str, sent: Any) -> Any:
-        if what == step and not after and not called:
-            called.append(then())
-        reply = await command(self, group, what, sent)
-        if what == step and after and not called:
-            called.append(then())
-        return reply
-
-    patch.setattr(Mover, "_command", watched)
-
-
-async def outcome_of(change: Awaitable[int], told: list[str]) -> None:
-    try:
-        told.append(str(await change))
-    except Refused as refused:
-        told.append(str(refused))
 
 
 def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: pytest.MonkeyPatch) -> None:

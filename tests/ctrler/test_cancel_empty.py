@@ -13,7 +13,7 @@ from shardkv.protocol import Install, encode_command
 from shardkv.shard_copy import summary_without_source
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
-from tests.ctrler.test_cancel import outcome_of, stops_at
+from tests.support.reconfiguration import outcome_of, stops_at
 
 SHARDS = 6 * MOVES_AT_ONCE
 

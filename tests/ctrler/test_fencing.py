@@ -24,7 +24,7 @@ from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.swarm.twins import start_twin
-from tests.ctrler.test_recovery import IN, disk_of, recover, with_keys
+from tests.support.recovery import IN, disk_of, recover, with_keys
 
 
 def after_the_return(body):

@@ -25,9 +25,8 @@ from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 from shardkv.tools.swarm.twins import start_twin, twin_is_refused
-from tests.ctrler.test_rebuild import KEYS, lose_controllers_while, state_of
-from tests.ctrler.test_recovery import IN, with_keys
 from tests.shardkv.boxes import Box, install_empty
+from tests.support.recovery import IN, KEYS, lose_controllers_while, state_of, with_keys
 
 
 def in_a_cluster(body):

@@ -11,7 +11,7 @@ from shardkv.ctrler.config_store import Cancel
 from shardkv.ctrler.controller import Controller
 from shardkv.errors import Refused
 from shardkv.tools.sim.cluster import SimCluster
-from tests.ctrler.test_cancel import KEYS, outcome_of, serves_all, serving, stops_at, with_two_groups
+from tests.support.reconfiguration import KEYS, outcome_of, serves_all, serving, stops_at, with_two_groups
 
 
 async def cancelled(controller: Controller, change: Awaitable[int], how: Cancel = Cancel.YES) -> None:

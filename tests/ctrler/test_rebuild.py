@@ -27,9 +27,7 @@ from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
-
-KEYS = {b"k%d" % number: b"v%d" % number for number in range(12)}
-SHARDS = 4
+from tests.support.recovery import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of
 
 
 def serving(num, brought_by=None):
@@ -143,26 +141,6 @@ def with_keys(body, groups=2):
     simulate(whole, limit_s=200.0)
 
 
-async def has_all_keys(cluster):
-    kv = cluster.client(deadline_s=20)
-    assert {key: (await kv.get(key)).value for key in KEYS} == KEYS
-
-
-def state_of(cluster, gid, shard):
-    peer = cluster.group(gid).peers[0]
-    return peer.machine.record(peer.node.view, shard).state
-
-
-async def lose_controllers_while(cluster, holds, shard, gid):
-    """They move a shard until `holds()`. Returns the cluster with new ones."""
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(cluster.controller_client().move, shard, gid)
-        await cluster._world._until(holds, 0.0002)
-        cluster.store.crash()
-        nursery.cancel_scope.cancel()
-    return with_new_controllers(cluster)
-
-
 @pytest.mark.parametrize(
     ("gid", "state", "owner"), [(2, State.STAGING, 1), (1, State.FROZEN, 1), (2, State.SERVING, 2)]
 )
@@ -226,11 +204,6 @@ def test_old_controllers_with_higher_numbers_move_nothing():
         assert state_of(old, 1, 0) is State.SERVING
 
     with_keys(body)
-
-
-def standing_of(cluster, gid, past, directory=None):
-    caller = cluster.controller_client()._group
-    return Standing(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, directory)
 
 
 def test_empty_controllers_hide_no_keys_and_take_no_tokens_away(tmp_path):

@@ -2,64 +2,40 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 import pytest
 import trio
 
 from shardkv.codes import Code
-from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.errors import KvError, Maybe, Refused, Unavailable
-from shardkv.machine.group_machine import GroupMachine
 from shardkv.machine.shards import State
 from shardkv.peer.standing import OwnPast, Retired, refuse_if_retired
 from shardkv.protocol import DeleteShard, Freeze, InstallChunk, encode_command
-from shardkv.raftlog.storage import SlotReadTxn, read_hard, read_slot
+from shardkv.raftlog.storage import read_hard
 from shardkv.replies import Hint
 from shardkv.store.memory_engine import MemoryEngine
 from shardkv.tools.backup.file import Header, open_backup
 from shardkv.tools.backup.floor import SINCE_MS, floor_for
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.backup import described
-from shardkv.tools.inspect.read.directory import View
-from shardkv.tools.recovery.copies import Cluster, open_sources, survivor
+from shardkv.tools.recovery.copies import Cluster, open_sources
 from shardkv.tools.recovery.recovery import Recovery
-from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.network import NetConditions
-from shardkv.tools.sim.world import simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
-from tests.ctrler.test_rebuild import KEYS, SHARDS, has_all_keys, lose_controllers_while, standing_of, state_of
-
-IN = {shard: next(key for key in KEYS if shard_of(key, SHARDS) == shard) for shard in range(SHARDS)}
-"""A key of each shard. Group 1 has the shards 0 and 2, and group 2 the others."""
-
-
-def with_keys(body, replicas=1, seed=1):
-    async def whole(world):
-        cluster = await start_cluster(world, groups=2, replicas=replicas, ctrl_peers=1, shards=SHARDS)
-        await cluster.client().put_many(KEYS)
-        with ExitStack() as stack:
-            await body(cluster, stack)
-
-    simulate(whole, limit_s=400.0, seed=seed)
-
-
-def disk_of(cluster, stack, gid, peer=0):
-    """The source that a copy of the peer's disk is now."""
-    world, machine, name = cluster._world, GroupMachine(SHARDS), cluster.group(gid).names[peer]
-    log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
-    state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
-    return survivor(stack, gid, peer, View(log, meta, state, machine), lambda: world._wall_ms(name))
-
-
-async def recover(cluster, lost, sources, new=(), **options):
-    def wall_ms():
-        return SINCE_MS + int(trio.current_time() * 1000)
-
-    recovery = Recovery(cluster.controller_client(), lost, sources, wall_ms=wall_ms, **options)
-    plan = await recovery.plan()
-    return plan and await recovery.carry_out(plan, {gid: addresses_of(cluster)[gid] for gid in new})
+from tests.support.recovery import (
+    IN,
+    KEYS,
+    SHARDS,
+    disk_of,
+    has_all_keys,
+    lose_controllers_while,
+    recover,
+    standing_of,
+    state_of,
+    with_keys,
+)
 
 
 def test_a_follower_has_acknowledged_writes_beyond_its_stored_commit():

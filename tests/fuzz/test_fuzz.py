@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from shardkv.raftlog.codec import STORED_ITEMS, dumps, head
 from tests.fuzz import odd_values
 from tests.fuzz.targets import FINDINGS, NEXT, RECORDS, TARGETS, check
-from tests.test_readme import ROOT
+from tests.support.pages import ROOT
 
 EXAMPLES = {name: [*target.examples, *FINDINGS.get(name, [])] for name, target in TARGETS.items()}
 

@@ -37,7 +37,7 @@ from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.powercut.disk import END
 from tests.powercut.peer import PeerWitness, check, number_of
 from tests.powercut.peer_load import CLUSTER, GID, spec_of, value_of
-from tests.powercut.test_store import powercut
+from tests.support.powercut import powercut
 from tests.tools.powercut.tape import Tape
 
 ME, OTHER, CLIENT = 0, 1, 9

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from functools import partial
 from pathlib import Path
@@ -20,12 +19,7 @@ from tests.powercut.child import Child
 from tests.powercut.planted import STORE
 from tests.powercut.store import check
 from tests.powercut.store_load import TABLES, WHERE, apply, contents, fill, script, stamp
-
-
-def powercut(*arguments: str) -> tuple[int, list[dict[str, Any]]]:
-    result = CliRunner().invoke(command, [*arguments, "--json"])
-    assert result.exception is None or isinstance(result.exception, SystemExit), result.output
-    return result.exit_code, [json.loads(line) for line in result.stdout.splitlines()]
+from tests.support.powercut import powercut
 
 
 def owing(acknowledged: int, begun: int) -> dict[str, Any]:

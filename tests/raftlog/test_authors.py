@@ -6,11 +6,10 @@ from shardkv.machine.kv_machine import KvMachine
 from shardkv.protocol import Put, encode_command
 from shardkv.raftlog.codec import CodecError, dumps
 from shardkv.raftlog.machine import Operation, decode_operations, encode_operations, operation_of
-from shardkv.raftlog.storage import read_entries
-from shardkv.raftlog.types import EntryKind
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.group import start_group
 from shardkv.tools.sim.world import simulate
+from tests.support.raft_groups import stored
 
 ID = bytes(range(8))
 
@@ -19,11 +18,6 @@ def put(client, token=ID):
     operation = Operation(client, 1, 1, 0, encode_command(Put(b"key", b"%d" % client)))
     operation.token = token
     return operation
-
-
-def stored(peer):
-    with peer.node.log.engine.read() as txn:
-        return [(entry.level, entry.data) for entry in read_entries(txn) if entry.kind is EntryKind.COMMAND]
 
 
 def without(client):

@@ -22,19 +22,9 @@ from shardkv.raftlog.state import CoreState
 from shardkv.raftlog.storage import bootstrap_entry
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Member, Membership, Mode, Proposal, RaftRole
 from tests.raftlog.script_runner import Script
+from tests.support.raft_scripts import elected, script
 
 THREE = Membership(tuple(Member(i, 1) for i in range(3)))
-
-
-def script(text: str) -> Script:
-    played = Script()
-    played.run(text)
-    return played
-
-
-def elected(more: str = "") -> Script:
-    """Three peers, of which 0 leads in term 2 and everybody has its no-op."""
-    return script(f"cluster 3\ntimeout 0\ndeliver all\ntick 0\ndeliver all\n{more}")
 
 
 def state(played: Script, peer: int) -> CoreState:

@@ -8,27 +8,12 @@ import pytest
 
 from shardkv.raftlog import features
 from shardkv.raftlog.messages import Envelope, Heartbeat, LeaderLost, RequestVote
-from shardkv.raftlog.state import Follower, Leader
-from shardkv.raftlog.types import LogId, Member, Membership, Mode
-from tests.raftlog.script_runner import Peer, Script
+from shardkv.raftlog.state import Follower
+from shardkv.raftlog.types import LogId, Mode
+from tests.raftlog.script_runner import Script
+from tests.support.raft_scripts import leaders, led
 
-ELECTED = "timeout 0\ndeliver all\ntick 0\ndeliver all"
 BOTH_LOSE = "unreachable 1->0\nunreachable 2->0\ndeliver all"
-
-
-def led(
-    peers: int = 3, *, leases: tuple[int, ...] = (), level: int = features.FAST_FAILOVER, learners: int = 0
-) -> Script:
-    """Peer 0 leads, and all have just heard its heartbeat. Learners are down, or they would become voters."""
-    script = Script()
-    members = [Member(i, 1) for i in range(peers + learners)]
-    membership = Membership(tuple(members[:peers]), tuple(members[peers:]), level)
-    script.peers = [Peer(member.id, membership, []) for member in members]
-    for peer in script.peers:
-        peer.start(script.now)
-        script.core(peer.me).state.uses_lease = peer.me in leases
-    script.run("".join(f"crash {member.id}\n" for member in membership.learners) + ELECTED)
-    return script
 
 
 def wait(script: Script, seconds: float) -> None:
@@ -38,12 +23,6 @@ def wait(script: Script, seconds: float) -> None:
             if peer.core is not None and script.now >= peer.core.deadline():
                 script.run(f"look {peer.me}")
         script.run("deliver all\npass 0.001")
-
-
-def leaders(script: Script) -> list[tuple[int, int]]:
-    """Who leads, in which term. The first term with a leader is 2."""
-    cores = [peer.core for peer in script.peers if peer.core is not None]
-    return [(core.state.me, core.state.term) for core in cores if isinstance(core.state.role, Leader)]
 
 
 def asked(script: Script) -> list[int]:

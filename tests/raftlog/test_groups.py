@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import trio
 
-from shardkv.client.api import Client, make_group_client
+from shardkv.client.api import Client
 from shardkv.client.group_caller import FIRST_LATE_S
 from shardkv.errors import Unavailable
 from shardkv.machine.kv_machine import KvMachine
@@ -28,12 +28,9 @@ from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup, SimPeer, server_name
 from shardkv.tools.sim.network import SimRequest
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.support.raft_groups import client
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-
-
-def client(world: SimWorld, group: SimGroup, name: str = "client") -> Client:
-    return make_group_client(world.net.rpc(world._host(name)), group._addresses, rng=world.rng(name))
 
 
 def test_lease_reads_cost_no_request_between_peers() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from shardkv.client.api import Client, make_group_client
+from shardkv.client.api import Client
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.raftlog.integrity import Scrub
@@ -18,12 +18,10 @@ from shardkv.raftlog.state import Progress
 from shardkv.raftlog.storage import HARD_COPY, index_key
 from shardkv.raftlog.types import Mode, ReplacementRefused
 from shardkv.store.engine import EngineFenced
-from shardkv.store.memory_engine import MemoryDisk
 from shardkv.tools.sim.group import SimGroup, server_name
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
-
-SMALL = NodeLimits(log_bytes=2_000, keep_bytes=500, flush_idle_s=0.1)
+from tests.support.raft_groups import SMALL, client, disk, put_some, whole
 
 
 def run(body: Callable[[SimWorld, SimGroup, Client], Awaitable[None]], limits: NodeLimits | None = None) -> Watch:
@@ -38,35 +36,6 @@ def run(body: Callable[[SimWorld, SimGroup, Client], Awaitable[None]], limits: N
         return world._watch
 
     return simulate(main)
-
-
-def client(world: SimWorld, group: SimGroup) -> Client:
-    return make_group_client(world.net.rpc(world._host("client")), group._addresses, rng=world.rng("client"))
-
-
-def disk(world: SimWorld, peer: int, kind: str) -> MemoryDisk:
-    return world._disks[server_name(0, peer), kind]
-
-
-async def put_some(kv: Client, count: int = 30) -> None:
-    for number in range(count):
-        await kv.put(f"k{number % 7}", b"x" * 50 + str(number).encode())
-
-
-async def whole(group: SimGroup, peer: int, within_s: float = 10.0) -> None:
-    """The peer counts again, has a state, and has applied what the leader has."""
-    with trio.fail_after(within_s):
-        while True:
-            await trio.sleep(0.02)
-            alive = group.peers.get(peer)
-            leaders = group.leaders()
-            if alive is None or not leaders:
-                continue
-            state, leading = alive.node.core.state, group.peers[leaders[0]].node
-            done = alive.node.rsm.applied == leading.rsm.applied and leading.core.state.commit == state.commit
-            if state.mode is Mode.VOTER and not state.needs_snapshot and done:
-                assert alive.node.rsm.state_hash() == leading.rsm.state_hash()
-                return
 
 
 def above_applied(world: SimWorld, group: SimGroup, peer: int) -> bytes:

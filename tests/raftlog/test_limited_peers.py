@@ -12,7 +12,7 @@ from shardkv.raftlog.types import LEVEL, Member
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import simulate
-from tests.raftlog.test_groups import client
+from tests.support.raft_groups import client
 
 SMALL = NodeLimits(flush_bytes=20_000, pending_bytes=60_000)
 SLOW = DiskConditions(commit_s=(20.0, 20.0))

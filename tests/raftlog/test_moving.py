@@ -7,7 +7,7 @@ import pytest
 from shardkv.raftlog.state import Candidate, Follower, Leader
 from shardkv.raftlog.window import FIRST_BYTES, GROWTH, Window
 from tests.raftlog.script_runner import Script
-from tests.raftlog.test_failover import leaders, led
+from tests.support.raft_scripts import leaders, led
 
 
 def only_bytes_move(script: Script, seconds: int, *pairs: tuple[int, int]) -> None:

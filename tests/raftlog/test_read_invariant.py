@@ -4,7 +4,7 @@ import pytest
 
 from shardkv.raftlog.invariants import InvariantBroken, check_step, core_now
 from shardkv.raftlog.messages import Envelope, HeartbeatReply
-from tests.raftlog.test_core_paper import elected
+from tests.support.raft_scripts import elected
 
 
 def waiting_read():

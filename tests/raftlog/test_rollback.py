@@ -25,7 +25,7 @@ from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.raftlog.script_runner import Script
-from tests.raftlog.test_healing_groups import SMALL, client, disk, put_some, whole
+from tests.support.raft_groups import SMALL, client, disk, put_some, whole
 
 
 @dataclass

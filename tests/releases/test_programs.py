@@ -8,50 +8,20 @@ import os
 import re
 import shlex
 import subprocess
-import sys
-import tarfile
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-from shardkv.tools.cluster.processes import ROOT, child_environment, is_locked
+from shardkv.tools.cluster.processes import ROOT
+from tests.support.release_programs import FIRST, blocks, files, python, write
 from tests.surface.lines import FILE as SURFACE
 
-FIRST = "b7a370e"
 PYTEST = "-m pytest -q -p no:cacheprovider -p no:hypothesispytest --basetemp data"
 SIMULATED = f"{PYTEST} -p no:trio -p shardkv.legacy"
 
 
-@cache
-def files(release: str) -> dict[str, str]:
-    with tarfile.open(Path(__file__).with_name(f"programs-{release}.tar.xz")) as archive:
-        return {one.name: archive.extractfile(one).read().decode() for one in archive if one.isfile()}
-
-
-def blocks(page: str, kind: str) -> list[str]:
-    """The blocks of code on a page of the first release."""
-    return re.findall(rf"^```{kind}\n(.*?)^```$", files(FIRST)[page], re.DOTALL | re.MULTILINE)
-
-
 def example(release: str, name: str) -> dict[str, str]:
     return {Path(path).name: text for path, text in files(release).items() if f"/examples/{name}/" in path}
-
-
-def write(folder: Path, texts: dict[str, str]) -> None:
-    for name, text in texts.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text, encoding="utf-8")
-
-
-def python(words: str | list[str], folder: Path, code: int = 0, **more: str) -> str:
-    """Run Python with these words, and return what it prints."""
-    env = {name: value for name, value in child_environment().items() if not name.startswith("PYTEST_")}
-    command = [sys.executable, *(shlex.split(words) if isinstance(words, str) else words)]
-    done = subprocess.run(command, cwd=folder, env=env | more, text=True, capture_output=True, timeout=200)
-    assert done.returncode == code, done.stdout + done.stderr
-    assert not [file for file in folder.rglob("run/*.pid") if is_locked(file)]
-    return done.stdout + done.stderr
 
 
 # --- b7a370e -----------------------------------------------------------------------------------------------------------

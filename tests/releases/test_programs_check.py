@@ -15,7 +15,7 @@ from shardkv.testing import HistoryBroken, Op, check_history
 from shardkv.tools.checker.history import to_line
 from shardkv.tools.cli.main import cli
 from shardkv.tools.legacy.versions import OldVersionedModel
-from tests.releases.test_programs import blocks
+from tests.support.release_programs import blocks
 
 
 def rewritten(key: bytes, version: int) -> list[Op]:

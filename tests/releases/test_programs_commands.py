@@ -15,7 +15,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.processes import ROOT
 from shardkv.tools.legacy import names
 from tests.mutants.catalogue import MUTANTS
-from tests.releases.test_programs import python
+from tests.support.release_programs import python
 
 SHARDKV = "-m shardkv.tools.cli.main"
 

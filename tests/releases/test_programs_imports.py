@@ -20,7 +20,7 @@ from shardkv.tools.cluster.processes import ROOT
 from shardkv.tools.legacy import chaos, imports, names, sim
 from shardkv.tools.legacy.machine import adapted
 from shardkv.tools.proxy import CUT, PERFECT, open_proxy
-from tests.releases.test_programs import python, write
+from tests.support.release_programs import python, write
 from tests.surface.first_release import OFFERED
 
 # --- import names ------------------------------------------------------------------------------------------------------

@@ -25,8 +25,8 @@ from shardkv.protocol import Method
 from shardkv.store.failpoints import arm
 from shardkv.tools.cli.data import with_client
 from shardkv.tools.cli.main import cli
-from tests.shardkv.client.test_background import awaited, blocked, check_calls, from_everywhere
 from tests.store.helpers import disarm_all
+from tests.support.client_calls import awaited, blocked, check_calls, from_everywhere
 
 
 @from_everywhere

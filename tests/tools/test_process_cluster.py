@@ -11,7 +11,7 @@ import trio
 from shardkv import Refused, ShardConfig
 from shardkv.testing import ProcessCluster, ProcessGroup
 from shardkv.tools.cluster.errors import ClusterError
-from tests.tools.machines.test_machine_cluster import Bank
+from tests.support.machines import Bank
 
 pytestmark = pytest.mark.process
 

@@ -33,8 +33,8 @@ from shardkv.raftlog.net.tcp_link import dial
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.sim.tcp import ACCESS, TOKENS
 from shardkv.tools.simnet import LinkConditions, World
-from tests.raftlog.net.test_redial import told_by
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox, Requests
+from tests.support.peers import told_by
 
 ADDRESS = ("server", 7000)
 TOKEN = TOKENS[Role.PEER]

@@ -11,16 +11,10 @@ from shardkv.raftlog.net.base import REDIALS_TOLD, Transport
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.tools.proxy import open_proxy
 from tests.raftlog.net.worlds import Inbox, SimWorld, TcpWorld, World, play, play_tcp
+from tests.support.peers import told_by
 
 BEAT = Envelope(0, 1, Heartbeat(1, 0))
 BROKEN, UNREACHABLE = "broken 1", "unreachable 1"
-
-
-def told_by(transport: Transport) -> list[str]:
-    told: list[str] = []
-    transport.on_broken = lambda peer: told.append(f"broken {peer}")
-    transport.on_unreachable = lambda peer: told.append(f"unreachable {peer}")
-    return told
 
 
 async def connected(world: World) -> tuple[Transport, Inbox, list[str]]:

@@ -20,21 +20,7 @@ from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionM
 from shardkv.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from shardkv.replies import Page, Row
 from shardkv.tools.sim.cluster import SimCluster
-from shardkv.tools.sim.world import SimWorld, simulate
-
-
-def play(body: Callable[[SimCluster, Client], Awaitable[None]]) -> None:
-    """On a cluster of two groups that share the shards, with a client that has the API's own deadline."""
-
-    async def whole(world: SimWorld) -> None:
-        cluster = SimCluster(world)
-        controller = cluster._controller().controller
-        await cluster._set_up(controller)
-        cluster.start_group(2)
-        await controller.join({2: cluster._servers(2)})
-        await body(cluster, cluster.client(deadline_s=10.0))
-
-    simulate(whole)
+from tests.support.client_calls import play
 
 
 async def seconds_of(call: Callable[[], Awaitable[Any]], error: type[KvError]) -> float:

@@ -20,7 +20,7 @@ import pytest
 
 import shardkv
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.test_readme import ROOT, blocks
+from tests.support.pages import ROOT, blocks
 
 EXAMPLES = ROOT / "docs/examples/client"
 

@@ -14,7 +14,7 @@ import trio
 import shardkv
 from shardkv import txn
 from shardkv.errors import LockLost, NoKey, VersionMismatch
-from tests.shardkv.client.test_client import play
+from tests.support.client_calls import play
 
 
 def test_the_default_of_a_get_may_follow_the_key():

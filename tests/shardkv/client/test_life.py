@@ -6,7 +6,6 @@ import asyncio
 import gc
 import itertools
 import multiprocessing
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -23,8 +22,9 @@ from shardkv import embedded
 from shardkv.client.loop import Loop, loop
 from shardkv.store.directory import has_owner
 from shardkv.store.writer import ThreadWriter
-from tests.shardkv.peer.test_kvsrv_direct import until
 from tests.shardkv.served import LIMIT_S, Cluster
+from tests.support.client_programs import PROGRAMS, said
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # Ctrl-C may come before a call begins
 
@@ -412,79 +412,6 @@ def test_a_client_without_a_call_may_be_sent_to_another_process(tmp_path: Path) 
 
 
 # --- whole programs --------------------------------------------------------------------------------------------------
-
-LAST_WORDS = """
-import atexit, logging, sys, threading, time
-
-class Last:
-    def __del__(self):
-        for thread in daemons:
-            thread.join()
-
-def for_ever(call):
-    while True:
-        call()
-        time.sleep(0.001)
-
-class Handler(logging.Handler):
-    def flush(self):
-        print(*kv.put_many({"log": b""}))
-
-handler = Handler()
-atexit.register(lambda: print(kv.add("n"), *kv.get_many(["n"])))
-import shardkv
-kv = getattr(shardkv, sys.argv[1])(sys.argv[2])
-kv.add("n")
-calls = [kv.watch("none").__next__, lambda: kv.get("n"), lambda: kv.add("other")]
-daemons = [threading.Thread(target=for_ever, args=[call], daemon=True) for call in calls]
-for thread in daemons:
-    thread.start()
-atexit.register(id, Last())  # dropped after the clients are closed
-"""
-
-FIRST_CALL_AT_EXIT = """
-import atexit, sys
-
-@atexit.register
-def save():
-    import shardkv
-    try:
-        print(getattr(shardkv, sys.argv[1])(sys.argv[2]).put("saved", b""))
-    except RuntimeError as error:
-        print(error)
-"""
-
-MADE_BEFORE_A_FORK = """
-import gc, os, sys
-import shardkv
-
-kv, dropped = (getattr(shardkv, sys.argv[1])(sys.argv[2]) for _ in range(2))
-if sys.argv[1] == "connect_sync":
-    kv.get("k", None), dropped.get("k", None)
-lock, watch, rows = kv.lock("job", ttl=60), kv.watch("k"), kv.scan(prefix="k")
-if child := os.fork():
-    assert os.waitpid(child, 0)[1] == 0
-    print(dropped.get("k").version)
-else:
-    del dropped
-    gc.collect()
-    with lock:
-        print(kv.put("k", b"v", lock=lock), next(watch).version, len(list(rows)), flush=True)
-        if not (child := os.fork()):
-            sys.exit()
-        assert os.waitpid(child, 0)[1] == 0 and kv.get("job").version == lock.token
-"""
-
-PROGRAMS = [(LAST_WORDS, "2 n\nlog\n"), (FIRST_CALL_AT_EXIT, "1\n"), (MADE_BEFORE_A_FORK, "1 1 1\n1\n")]
-
-
-def said(program: str, *args: object, python: str = sys.executable) -> str:
-    """What a program prints. It must end well, and without a warning."""
-    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning", "-W", "ignore:The global interpreter"]
-    command = [python, *warnings, "-c", program, *map(str, args)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S)
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout
 
 
 @pytest.mark.parametrize("opener", ["open_sync", "connect_sync"])

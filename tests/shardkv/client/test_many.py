@@ -25,7 +25,7 @@ from shardkv.raftlog.types import FIRST_LEVEL, LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import SimWorld, simulate
-from tests.shardkv.client.test_client import play
+from tests.support.client_calls import play
 
 
 def values_of(count: int, value: bytes = b"v") -> dict[bytes, bytes]:

@@ -16,10 +16,10 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 import shardkv
-from tests.shardkv.client.test_life import FIRST_CALL_AT_EXIT, PROGRAMS, said
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.test_readme import ROOT
-from tests.tools.simnet.test_other_tools import installed
+from tests.support.client_programs import FIRST_CALL_AT_EXIT, PROGRAMS, said
+from tests.support.inner_pytest import installed
+from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.system
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import trio
@@ -13,13 +12,9 @@ from shardkv.peer.raft_replica import RaftReplica, create_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
 from shardkv.tools.cluster.processes import free_ports
+from tests.support.waiting import eventually
 
 CONFIG = RaftConfig(election_min_s=3600, election_max_s=3600.3, storage_stall_s=7200)
-
-
-async def until(holds: Callable[[], object]) -> None:
-    while not holds():
-        await trio.sleep(0.005)
 
 
 def test_the_followers_of_a_leader_whose_port_is_closed_elect_another_one(tmp_path: Path) -> None:
@@ -43,17 +38,17 @@ def test_the_followers_of_a_leader_whose_port_is_closed_elect_another_one(tmp_pa
             async with trio.open_nursery() as nursery:
                 for replica in replicas:
                     nursery.start_soon(host, replica, trio.Event())
-                await until(
+                await eventually(
                     lambda: all(s.loss.without_lease and s.applied == states[0].log.last.index for s in states[1:])
                 )
-                await until(
+                await eventually(
                     lambda: all(
                         r._transport.reaches(p) for r in replicas[1:] for p in {0, 1, 2} - {r.node.core.state.me}
                     )
                 )
                 term = states[0].term
                 replicas[0].scope.cancel()  # it does not hand over
-                await until(lambda: states[1].leader == states[2].leader not in (None, 0))
+                await eventually(lambda: states[1].leader == states[2].leader not in (None, 0))
                 assert states[1].term == term + 1
                 for replica in replicas[1:]:
                     replica.scope.cancel()

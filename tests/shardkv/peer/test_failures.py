@@ -30,8 +30,8 @@ from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 from tests.failed_requests import failed_in_logs, failed_requests
 from tests.shardkv.peer.odd_calls import LIMIT_S, running
-from tests.shardkv.peer.test_odd_calls import code_of
 from tests.shardkv.served import Cluster
+from tests.support.peers import code_of
 
 pytestmark = pytest.mark.pure
 

@@ -28,6 +28,7 @@ from shardkv.store.failpoints import Failpoint, arm
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.turns import SharedEngine
 from tests.store.helpers import disarm_all
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -42,16 +43,6 @@ def kv(tmp_path: Path) -> Iterator[shardkv.SyncClient]:
 
 def server_of(kv: shardkv.SyncClient) -> Any:
     return kv.opened().look.__self__
-
-
-def until(holds: Callable[[], object]) -> None:
-    async def wait() -> None:
-        with trio.fail_after(30):
-            while not holds():
-                await trio.sleep(0.001)
-
-    if not holds():
-        trio.run(wait)
 
 
 def committers() -> list[threading.Thread]:

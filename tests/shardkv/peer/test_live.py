@@ -17,7 +17,7 @@ from shardkv.peer.status import WRITES_LOST
 from shardkv.raftlog import rollback
 from shardkv.raftlog.types import LogId
 from shardkv.store.engine import CorruptRecord, StoreError
-from tests.shardkv.peer.test_turns import leads, spec_of
+from tests.support.peers import leads, spec_of
 
 
 class Replica:

@@ -19,7 +19,7 @@ from shardkv.failures import FAILED
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.methods import METHODS, Way
 from shardkv.protocol import STEPS, Method, Tag
-from shardkv.raftlog.codec import dumps, loads
+from shardkv.raftlog.codec import dumps
 from shardkv.raftlog.net.access import Role
 from tests.failed_requests import failed_requests
 from tests.shardkv.peer.odd_calls import (
@@ -34,14 +34,11 @@ from tests.shardkv.peer.odd_calls import (
     running,
     twice_changed,
 )
+from tests.support.peers import code_of
 
 REFUSALS = (Code.BAD_REQUEST, Code.TOO_LARGE)
 WAIT_S = 0.2
 """How long a call that may wait for others is left to work. Nothing depends on whether it ends."""
-
-
-def code_of(body: Any) -> int:
-    return int((loads(body) if type(body) is bytes else body)[0])
 
 
 def odd_arguments(args: list[Any], rng: Random) -> list[Odd]:

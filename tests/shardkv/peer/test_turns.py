@@ -13,7 +13,6 @@ from shardkv.codes import Code
 from shardkv.machine.kv_machine import KvMachine
 from shardkv.peer.host import host
 from shardkv.peer.raft_replica import RaftReplica, create_peer
-from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Method, Put, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.net import access
@@ -21,10 +20,10 @@ from shardkv.raftlog.node import GATHER_BYTES, GATHER_S
 from shardkv.raftlog.rsm import BACKLOG_S
 from shardkv.raftlog.sessions import Sessions
 from shardkv.raftlog.types import LogId, RaftRole
-from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.world import SimWorld, simulate
+from tests.support.peers import leads, spec_of
 
 
 def put(key: bytes) -> Operation:
@@ -56,25 +55,6 @@ def order_of_each_turn(node: Any, order: list[str], before: Callable[[], Any] = 
 
 class Died(Exception):
     """In the middle of an entry."""
-
-
-def spec_of(folder: Path) -> PeerSettings:
-    address = ("127.0.0.1", free_ports(1)[0])
-    return PeerSettings(
-        cluster=b"c" * 16,
-        gid=1,
-        peer=0,
-        directory=folder / "peer",
-        listen=address,
-        peers={0: address},
-        incarnations={0: 1},
-    )
-
-
-async def leads(replica: RaftReplica) -> None:
-    with trio.fail_after(20):
-        while not (replica.node.is_leader() and replica.rsm.applied.index):
-            await trio.sleep(0.01)
 
 
 @pytest.mark.pure

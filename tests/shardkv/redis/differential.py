@@ -20,7 +20,7 @@ import pytest
 from shardkv.redis.protocol import encode
 from shardkv.tools.cluster.processes import free_ports
 from tests.shardkv.served import LIMIT_S
-from tests.tools.cluster.test_sixteen_attacks import wait_for
+from tests.support.waiting import until
 
 
 class Wire:
@@ -61,7 +61,7 @@ def real_redis(folder: Path) -> Iterator[int]:
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--logfile", log]
     with subprocess.Popen(command, cwd=folder) as server:
         try:
-            wait_for(lambda: "Ready to accept" in log.read_text())
+            until(lambda: "Ready to accept" in log.read_text())
             yield port
         finally:
             server.terminate()

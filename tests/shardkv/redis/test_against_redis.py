@@ -17,7 +17,7 @@ from shardkv.redis import commands
 from shardkv.redis.patterns import glob
 from tests.shardkv.redis.differential import FORMS, Wire, compare, real_redis
 from tests.shardkv.served import Cluster
-from tests.test_readme import ROOT
+from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.system
 

@@ -7,9 +7,7 @@ import itertools
 import os
 import queue
 import re
-import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -20,8 +18,6 @@ import redis
 import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from shardkv.client.api import find_token
 from shardkv.client.in_flight import call_each
@@ -46,8 +42,7 @@ from shardkv.redis.scripts import SCRIPTS
 from shardkv.replies import TxnOutcome
 from shardkv.tools.cluster.files.settings import new_token
 from tests.shardkv.served import LIMIT_S, Cluster
-
-LEADER, OTHER = 0, 1
+from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
 
 
 @pytest.fixture(scope="module")
@@ -56,27 +51,6 @@ def shared() -> Iterator[Cluster]:
     cluster = Cluster(12)
     yield cluster
     cluster.end()
-
-
-@contextmanager
-def connected(cluster: Cluster, peer: int = LEADER, **options: Any) -> Iterator[redis.Redis]:
-    token = find_token()
-    assert token is not None
-    options = {"password": token.text, "retry": Retry(NoBackoff(), 0), "socket_timeout": 10, **options}
-    client = redis.Redis(port=cluster.redis[peer], single_connection_client=True, **options)
-    yield client
-    client.close()
-
-
-def said(client: redis.Redis, *words: Any) -> Any:
-    """The reply to a command, as it comes. An error becomes its text."""
-    connection = client.connection
-    assert connection is not None
-    connection.send_command(*words)
-    try:
-        return connection.read_response()
-    except redis.ResponseError as error:
-        return str(error)
 
 
 # --- commands ----------------------------------------------------------------------------------------------------------
@@ -510,24 +484,6 @@ def test_a_new_user_needs_no_controller_and_flushdb_fits_into_short_frames() -> 
             assert client.flushdb() and client.dbsize() == 0
     finally:
         cluster.end()
-
-
-def logged_in(cluster: Cluster, data: bytes, *, known: bool = True) -> socket.socket:
-    """A connection on which this was sent."""
-    token = find_token()
-    assert token is not None
-    connection = socket.create_connection(("127.0.0.1", cluster.redis[LEADER]), LIMIT_S)
-    connection.sendall((f"AUTH {token.text}\r\n".encode() if known else b"") + data)
-    return connection
-
-
-def asked(cluster: Cluster, data: bytes, *, known: bool = True) -> bytes:
-    """All that comes back for some bytes, until the server closes the connection."""
-    with logged_in(cluster, data, known=known) as connection:
-        found = b""
-        while part := connection.recv(1 << 16):
-            found += part
-    return found
 
 
 def test_people_can_type_commands(shared: Cluster) -> None:

@@ -33,9 +33,9 @@ from shardkv.redis.protocol import COMMAND_BYTES, STRANGER_WORDS, CommandReader,
 from shardkv.redis.server import LARGE_AT_ONCE, LARGE_BYTES, _Share
 from shardkv.replies import Row
 from shardkv.tools.cluster.files.settings import new_token
-from tests.shardkv.redis.test_redis import LEADER, OTHER, asked, connected, logged_in, said
 from tests.shardkv.served import LIMIT_S, Cluster
-from tests.tools.cluster.test_sixteen_attacks import wait_for
+from tests.support.redis_port import LEADER, OTHER, asked, connected, logged_in, said
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -256,7 +256,7 @@ def test_a_long_command_without_a_place_is_refused_and_a_reset_loses_no_place(
         assert client.get("a") == b"1"
         for connection in connections:
             connection.close()  # with an unread reply, so it is a reset
-        wait_for(lambda: len(server._open) == 1)
+        until(lambda: len(server._open) == 1)
         for request in held:
             cluster._token.run_sync_soon(request.reply, [Code.LATER])
         assert client.set("a", bytes(200_000))

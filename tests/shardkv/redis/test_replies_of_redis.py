@@ -15,8 +15,8 @@ from shardkv.protocol import ExpireIfStep, ExpiryStep, Transact, decode_command,
 from shardkv.raftlog import features
 from shardkv.raftlog.machine import Operation
 from tests.shardkv.redis.differential import Wire
-from tests.shardkv.redis.test_redis import LEADER, OTHER, connected, logged_in
 from tests.shardkv.served import LIMIT_S, Cluster
+from tests.support.redis_port import LEADER, OTHER, connected, logged_in
 
 COUNT, COUNT_ANY = (
     "EVALSHA f4a7da3e5d8ea3b46642af08427151cae0190400 1",

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from shardkv.config import MAX_NUM, shard_of
+from shardkv.config import MAX_NUM
 from shardkv.limits import MAX_COPY_ROWS, MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
 from shardkv.machine.versioned import HASH_MODULUS, decode_row, encode_row, row_hash
 from shardkv.peer.tokens import NAME_MAX, TOKENS_MAX, Grant
@@ -15,45 +15,11 @@ from shardkv.raftlog.net.access import Role
 from shardkv.shard_copy import encode_entries
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.backup import file as backup_file
-from shardkv.tools.backup.file import MAGIC, BackupReader, BackupWriter, CheckingWriter, Header, NewBackup, ShardHead
+from shardkv.tools.backup.file import MAGIC, BackupWriter, CheckingWriter, Header, NewBackup
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter
-from shardkv.tools.backup.source import checked_rows
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.common.failure import Failure
-
-ROWS = {b"": encode_row(1, b"empty"), **{b"k%d" % n: encode_row(n + 1, b"v%d" % n) for n in range(12)}}
-WALL_MS = 1_800_000_000_000
-
-
-def write_shard(writer, shard, rows, time_ms=0, sent=None):
-    total = sum(row_hash(key, row) for key, row in rows) % HASH_MODULUS
-    size = sum(len(key) + len(row) - 8 for key, row in rows)
-    writer.begin(ShardHead(shard, len(rows), size, total.to_bytes(16, "big"), 20 + shard, time_ms, WALL_MS))
-    for key, row in rows if sent is None else sent:
-        writer.page(encode_entries([(b"\0" + key, row)]))
-
-
-def of_shard(rows, shard, shards):
-    return sorted(item for item in rows.items() if shard_of(item[0], shards) == shard)
-
-
-def made(write=None, shards=3, kind=BackupWriter):
-    stream = io.BytesIO()
-    writer = kind(stream, Header(b"id", shards, 4, WALL_MS))
-    if write is not None:
-        write(writer)
-    for shard in range(shards if write is None else 0):
-        write_shard(writer, shard, of_shard(ROWS, shard, shards))
-    writer.end()
-    return stream.getvalue()
-
-
-def reader(data):
-    return BackupReader(io.BytesIO(data), "it")
-
-
-def rows_of(spool, shard):
-    return [row for rows in checked_rows(spool, shard, spool.shards) for row in zip(*rows, strict=True)]
+from tests.support.backups import ROWS, WALL_MS, made, of_shard, reader, rows_of, write_shard
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 50])

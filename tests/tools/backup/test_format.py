@@ -12,7 +12,7 @@ import cbor2
 
 from shardkv.tools.backup.file import BackupReader, BackupWriter
 from shardkv.tools.backup.spool import Spool
-from tests.tools.backup.test_file import rows_of
+from tests.support.backups import rows_of
 
 SHARDS, SHARD_MS, DAY_MS = 5, 7000, 1_800_000_000_000
 

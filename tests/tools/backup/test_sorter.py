@@ -16,7 +16,7 @@ from shardkv.tools.backup import runs, sorter
 from shardkv.tools.backup.restore import Installer, first_config
 from shardkv.tools.backup.source import NoKeys, ShardSource
 from shardkv.tools.backup.spool import Spool
-from tests.tools.backup.test_file import WALL_MS, made, of_shard, reader, rows_of, write_shard
+from tests.support.backups import WALL_MS, made, of_shard, reader, rows_of, write_shard
 
 SMALL = {b"k%d" % n: encode_row(n + 1, b"v" * (n % 50)) for n in range(MAX_COPY_ROWS + 500)}
 LARGE = {b"k%d" % n: encode_row(1, bytes(MAX_PAGE_BYTES // (1 + n % 5))) for n in range(12)}

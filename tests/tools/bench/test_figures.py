@@ -8,7 +8,7 @@ import pytest
 
 from tests.measure import figures
 from tests.measure.figures import PERFORMANCE, README, ROOT, TABLES, Table, block, headlines, renew_all
-from tests.test_pages import parse
+from tests.support.pages import parse
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from shardkv.testing import Model, QueueModel
 from shardkv.tools.checker import history_file
 from shardkv.tools.cli.main import cli
-from tests.tools.checker.test_jepsen import RIGHT, WRONG
+from tests.support.histories import RIGHT, WRONG
 from tests.tools.seen import Seen
 
 REGISTER, APPEND = ("--model", "register"), ("--model", "append")

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import click
 import pytest
-from click.testing import CliRunner, Result
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
@@ -18,12 +17,7 @@ from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.failure import Failure
-
-ROOT = Path(__file__).resolve().parents[3]
-
-
-def call(*arguments: str | Path, **options: object) -> Result:
-    return CliRunner().invoke(cli, [str(argument) for argument in arguments], **options)  # type: ignore[arg-type]
+from tests.support.cli import INIT, ROOT, call, serve
 
 
 def commands(group: click.Group = cli, *path: str) -> Iterator[tuple[list[str], click.Command]]:
@@ -158,8 +152,6 @@ def test_a_wrong_call_is_told(words: tuple[str, ...], told: str, tmp_path: Path)
 
 # --- several machines ------------------------------------------------------------------------------------------------
 
-INIT = ("--ctrl", "127.0.0.1:7000", "--group", "127.0.0.1:7100,127.0.0.1:7101", "--group", "127.0.0.1:7200")
-
 
 def test_a_group_that_was_removed_cannot_join_without_its_peers(tmp_path: Path) -> None:
     call("init", "--out", tmp_path, *INIT)
@@ -245,11 +237,6 @@ def test_up_does_not_change_a_cluster(tmp_path: Path) -> None:
 
 
 # --- serve -----------------------------------------------------------------------------------------------------------
-
-
-def serve(*arguments: str | Path, optimize: bool = False) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, *(["-O"] if optimize else []), "-m", "shardkv.tools.serve", *map(str, arguments)]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
 def test_serve_tells_a_typo_in_one_line(tmp_path: Path) -> None:

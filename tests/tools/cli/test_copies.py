@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from shardkv.tools.cluster.processes import serve_command
-from tests.tools.cli.test_cli import call
+from tests.support.cli import call
 
 pytestmark = pytest.mark.process
 

@@ -15,8 +15,8 @@ from shardkv.client.api import _located
 from shardkv.tools.cli.parameters import PAGE_OPTIONS
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
+from tests.support.cli import INIT, ROOT, call, names_in, serve
 from tests.surface.names import commands
-from tests.tools.cli.test_cli import INIT, ROOT, call, serve
 
 NOBODY = "127.0.0.1:1"
 
@@ -26,10 +26,6 @@ def notes(tmp_path):
     with shardkv.open_sync(tmp_path / "notes") as kv:
         kv.put("ключ", b"\x1b[31m\xff")
     return tmp_path / "notes"
-
-
-def names_in(folder):
-    return sorted(path.name for path in folder.iterdir())
 
 
 def shell(line, *words, **variables):

@@ -27,7 +27,7 @@ from shardkv.tools.cluster.old_keys import access_lines
 from shardkv.tools.cluster.remote.peer_calls import peer_row
 from shardkv.tools.inspect.write.export import BadFile, ExportReader
 from shardkv.user_files import without_secrets
-from tests.tools.cluster.test_init_tls import command, controller
+from tests.support.cluster_files import command, controller
 
 TOKEN = Token(Random(1).randbytes(32))
 

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from shardkv.tools.cli.main import cli
-from tests.tools.cli.test_cli import ROOT
+from tests.support.cli import ROOT
 from tests.tools.cli.wrong_directories import calls, problems
 
 

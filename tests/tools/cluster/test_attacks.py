@@ -16,16 +16,14 @@ from shardkv.protocol import Freeze, Method, Put, encode_command
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.frames import Deframer, Hello, Kind, decode_welcome
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.files.settings import new_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
-from tests.tools.cluster.test_crash import running
+from shardkv.tools.cluster.remote.peer_calls import network, peer_status
+from tests.support.clusters import running
+from tests.support.tokens import CHANGES_S, first, granted, until_token
 
 pytestmark = pytest.mark.process
 
 SMALL = Layout(ctrl_peers=1, groups=1, replicas=1)
-CHANGES_S = 10.0
-"""How long a test waits until a new token works, or a withdrawn one is out. The command promises 5 s."""
 
 
 async def token_command(cluster: LocalCluster, *words: str) -> Result:
@@ -35,29 +33,6 @@ async def token_command(cluster: LocalCluster, *words: str) -> Result:
     )
     assert done.exit_code == 0, done.output
     return done
-
-
-def first(cluster: LocalCluster, gid: int) -> str:
-    """The address of the group's first peer."""
-    return next(iter(cluster.addresses(gid).values()))
-
-
-async def until(cluster: LocalCluster, token: Token, gid: int, *, known: bool) -> None:
-    """Until that peer accepts the token, or does not."""
-    async with network(cluster.manifest.cluster, token) as rpc:
-        with trio.fail_after(CHANGES_S):
-            while (await peer_status(rpc, first(cluster, gid)) is not None) is not known:
-                await trio.sleep(0.1)
-
-
-async def granted(cluster: LocalCluster, *roles: Role) -> dict[Role, Token]:
-    """A new token for each role. The controller accepts them; other peers will soon."""
-    tokens = {role: new_token() for role in roles}
-    async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
-        for role, token in tokens.items():
-            await controller_client(rpc, cluster.manifest.controllers).grant(role.name, token, role)
-    await until(cluster, tokens[roles[-1]], 0, known=True)
-    return tokens
 
 
 @pytest.mark.slow
@@ -77,7 +52,7 @@ async def test_each_token_allows_what_its_role_says_and_no_more(tmp_path: Path) 
         for role in (Role.READ, Role.WRITE, Role.ADMIN):
             token = Token.parse((await token_command(cluster, "add", role.name, "--role", role.name.lower())).stdout)
             for gid in (0, 1):
-                await until(cluster, token, gid, known=True)
+                await until_token(cluster, token, gid, known=True)
             async with network(cluster.manifest.cluster, token) as rpc:
                 for name, (gid, method, args, needed) in attacks.items():
                     about = None if method in (Method.PEER_VIEW, Method.PEER_SHUTDOWN) else gid
@@ -111,11 +86,11 @@ async def test_a_token_lasts_until_it_is_withdrawn_also_without_the_controllers(
         )
         assert again.exit_code == 2 and "there is a token 'shop' already" in again.stderr
         assert "shop  write" in (await token_command(cluster, "list")).stdout
-        await until(cluster, token, 1, known=True)
+        await until_token(cluster, token, 1, known=True)
         await cluster.kill_all()
         (data,), (controller,) = cluster.addresses(1), cluster.addresses(0)
         await cluster.start(data)
-        await until(cluster, token, 1, known=True)  # the last list that the peer has seen holds
+        await until_token(cluster, token, 1, known=True)  # the last list that the peer has seen holds
         await cluster.start(controller)
         async with network(cluster.manifest.cluster, token) as rpc:
             assert await peer_status(rpc, first(cluster, 1), 5) is not None
@@ -124,7 +99,7 @@ async def test_a_token_lasts_until_it_is_withdrawn_also_without_the_controllers(
                 while await peer_status(rpc, first(cluster, 1)) is not None:
                     await trio.sleep(0.1)
         for gid in (0, 1):
-            await until(cluster, token, gid, known=False)
+            await until_token(cluster, token, gid, known=False)
         assert (await token_command(cluster, "list")).stdout == ""
 
 

@@ -6,33 +6,18 @@ import json
 import shutil
 import subprocess
 import sys
-from contextlib import closing
-from itertools import count
 from random import Random
 
 import pytest
 import trio
 
 import shardkv
-from shardkv.protocol import Put, decode_command
-from shardkv.raftlog.machine import decode_operations
-from shardkv.raftlog.storage import LOG_TABLES, read_entries
-from shardkv.raftlog.types import EntryKind
-from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import child_environment
-from tests.tools.cluster.test_crash import clients, controllers, running
+from tests.support.clusters import clients, controllers, running
+from tests.support.disasters import DEADLINE_S, KILLED_AFTER_ONE_SHARD, Load
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.trio, pytest.mark.timeout(400)]
-
-DEADLINE_S = 30
-KILLED_AFTER_ONE_SHARD = """
-import shardkv.ctrler.moves
-from shardkv.store.failpoints import arm
-from shardkv.tools.cli.main import main
-arm("move.install.done=kill")
-main()
-"""
 
 
 async def cli(cluster, *words, code=0, typed=b"", program=("-m", "shardkv")):
@@ -43,30 +28,6 @@ async def cli(cluster, *words, code=0, typed=b"", program=("-m", "shardkv")):
     )
     assert done.returncode == code, done.stdout.decode()
     return done.stdout.decode()
-
-
-class Load:
-    """Each writer counts in keys of its own, and must read what it has written. No call may fail."""
-
-    def __init__(self, kv):
-        self.kv = kv
-        self.acknowledged = {}
-        self.calls = 0
-
-    async def write(self, writer):
-        for number in count(1):
-            key = b"w%d-%d" % (writer, number % 24)
-            before = await self.kv.get(key, default=None, deadline_s=DEADLINE_S)
-            assert (before and int(before.value)) == self.acknowledged.get(key)
-            await self.kv.put(key, b"%d" % number, deadline_s=DEADLINE_S)
-            self.acknowledged[key] = number
-            self.calls += 2
-            await trio.sleep(0.01)
-
-    async def more(self, calls=200):
-        until = self.calls + calls
-        while self.calls < until:
-            await trio.sleep(0.05)
 
 
 async def kill_minorities(cluster, gids, rng):
@@ -127,17 +88,6 @@ async def test_all_controllers_are_wiped_during_a_move_and_rebuilt(tmp_path):
         assert "rebuilt from groups 1, 2" in await cli(cluster, "inspect", cluster.folder)
         timeline = await cli(cluster, "inspect", "timeline", cluster.folder)
         assert "rebuilt from groups 1, 2" in timeline and "obeys rebuilt controllers" in timeline
-
-
-def last_puts(directory):
-    """What the log says, without the code under test."""
-    found = {}
-    with closing(LmdbEngine.open_readonly(directory / "log", LOG_TABLES)) as engine, engine.read() as txn:
-        for entry in read_entries(txn):
-            for operation in decode_operations(entry.data) if entry.kind is EntryKind.COMMAND else ():
-                if isinstance(put := decode_command(operation.command), Put):
-                    found[put.key] = max(int(put.value), found.get(put.key, 0))
-    return found
 
 
 async def test_a_cluster_of_up_loses_its_controllers_and_all_groups(tmp_path):

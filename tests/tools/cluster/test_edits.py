@@ -17,22 +17,9 @@ from shardkv.tools.cluster.files.settings import (
     write_peer_settings,
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError, write_durably
-from shardkv.tools.cluster.local import Layout, LocalCluster
+from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.procedures.members import add_peer
-
-SMALL = Layout(ctrl_peers=1, groups=1, replicas=2)
-
-
-def up(folder, **layout):
-    """All of `up` but the processes."""
-    cluster = LocalCluster(folder)
-    with cluster.locked():
-        return cluster.prepare(replace(SMALL, **layout))
-
-
-def edit(file, old, new):
-    assert old in file.read_text()
-    file.write_text(file.read_text().replace(old, new, 1))
+from tests.support.cluster_files import SMALL, edit, up
 
 
 @pytest.fixture

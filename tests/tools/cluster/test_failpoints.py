@@ -24,7 +24,7 @@ from shardkv.tools.cluster.remote.peer_calls import failpoints, group_levels, pe
 from shardkv.tools.inspect.ask.reader import peer_info
 from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.serve import main as serve
-from tests.tools.cluster.test_crash import clients, controllers, running
+from tests.support.clusters import clients, controllers, running
 from tests.tools.inspect.small_peer import damage_record
 
 pytestmark = pytest.mark.process

@@ -16,9 +16,9 @@ import shardkv
 from shardkv.places import read_contact
 from shardkv.tools.cluster.files.settings import read_settings
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from tests.tools.cli.test_cli import call
-from tests.tools.cluster.test_disasters import Load, last_puts
-from tests.tools.cluster.test_members import LIMIT_S, until
+from tests.support.cli import call
+from tests.support.disasters import Load, last_puts
+from tests.support.waiting import LIMIT_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(400)]
 

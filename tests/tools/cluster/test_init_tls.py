@@ -6,8 +6,7 @@ import json
 import socket
 import ssl
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from operator import eq
@@ -15,36 +14,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
 import shardkv
 from shardkv.client.api import _located, find_token
 from shardkv.raftlog.net.access import Token
 from shardkv.tools.cli.common import seeds_of
-from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import certificate_files, need_manifest
-from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
+from shardkv.tools.cluster.processes import serve_command
 from tests.raftlog.net.worlds import signed
+from tests.support.cluster_files import command, controller
 
 pytestmark = pytest.mark.process
-
-
-def command(*words: str | Path, token: str | None = None) -> Result:
-    return CliRunner().invoke(cli, [*map(str, words)], env={"SHARDKV_TOKEN": token})
-
-
-@contextmanager
-def controller(folder: Path, *options: str) -> Iterator[int]:
-    """Make a cluster and start its controller. Yields the port."""
-    port, other = free_ports(2)
-    made = command("init", *options, "--out", folder, "--ctrl", f"127.0.0.1:{port}", "--group", f"127.0.0.1:{other}")
-    assert made.exit_code == 0, made.output
-    words = [*serve_command(folder / "server-0-0.toml"), "--new"]
-    with subprocess.Popen(words, stdout=subprocess.DEVNULL, env=child_environment()) as process:
-        try:
-            yield port
-        finally:
-            process.kill()
 
 
 def tls_version(port: int, highest: ssl.TLSVersion) -> str | None:

@@ -29,11 +29,10 @@ from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.remote.health import judge_group
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_row
 from shardkv.tools.inspect.judge.verdict import judge
-from tests.test_readme import Shell
+from tests.support.pages import Shell
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
-
-LIMIT_S = 60
 
 
 @pytest.fixture
@@ -51,13 +50,6 @@ def shell(tmp_path: Path) -> Iterator[Shell]:
     made = Shell(tmp_path)
     yield made
     made.end()
-
-
-def until(holds: Callable[[], object]) -> None:
-    end = time.monotonic() + LIMIT_S
-    while not holds():
-        assert time.monotonic() < end
-        trio.run(trio.sleep, 0.1)
 
 
 def voters(cluster: LocalCluster, gid: int) -> tuple[int, ...]:

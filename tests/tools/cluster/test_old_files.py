@@ -23,8 +23,8 @@ from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from shardkv.tools.cluster.remote import present
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
-from tests.tools.cli.test_cli import call
-from tests.tools.cluster.test_members import LIMIT_S, until
+from tests.support.cli import call
+from tests.support.waiting import LIMIT_S, until
 
 
 def shardkv(line: str, folder: Path, code: int = 0) -> str:

@@ -19,7 +19,7 @@ import shardkv
 from shardkv.tools.cluster.files.settings import need_manifest
 from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import section
-from tests.test_readme import Shell, blocks, typed
+from tests.support.pages import Shell, blocks, typed
 
 pytestmark = [pytest.mark.process, pytest.mark.system]
 

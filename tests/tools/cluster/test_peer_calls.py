@@ -10,7 +10,7 @@ from shardkv.protocol import Method
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.types import Member, Membership
 from shardkv.tools.cluster.remote import peer_calls
-from tests.tools.cli.test_status import THREE, Peers, address, virtually
+from tests.support.fake_peers import THREE, Peers, address, virtually
 
 GROUP = [address(1, peer) for peer in range(3)]
 

@@ -13,8 +13,7 @@ from shardkv.store.engine import CannotOpen, FormatMismatch
 from shardkv.tools.cluster.files.peer_directory import refuse_foreign, set_aside
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import free_ports, has_data
-from tests.tools.cli.test_cli import call
-from tests.tools.cli.test_rules import names_in
+from tests.support.cli import call, names_in
 
 
 @pytest.fixture

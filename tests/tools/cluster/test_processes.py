@@ -35,7 +35,7 @@ from shardkv.tools.demos.demo import DemoRun, run_demo, write_page
 from shardkv.tools.demos.demo import spread as demo_spread
 from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.inspect.words import clock
-from tests.tools.cluster.test_crash import check, clients, controllers, running, spread
+from tests.support.clusters import check, clients, controllers, running, spread
 from tests.tools.seen import Seen
 
 pytestmark = pytest.mark.process

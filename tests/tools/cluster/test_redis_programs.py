@@ -22,9 +22,9 @@ from redis.retry import Retry
 
 import shardkv
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.processes import free_ports, port_is_free
 from tests.shardkv.redis.differential import compare, real_redis
-from tests.test_readme import ROOT, Shell, blocks, commands
+from tests.support.pages import ROOT, Shell, blocks, commands
+from tests.support.redis_port import redis_port
 from tests.tools.installed import pip
 
 pytestmark = [pytest.mark.system, pytest.mark.process]
@@ -34,11 +34,6 @@ PACKAGES = ("redis", "coredis", "trio", "django", "flask", "flask-session", "aio
 PACKAGES += ("django-redis", "pottery")
 OPTIONS = ("--quiet", "--disable-pip-version-check", "--no-input")
 LIMIT_S = 200.0
-
-
-def redis_port() -> int:
-    """A free port, so that the next two are free as well."""
-    return next(p for p in free_ports(50) if port_is_free("127.0.0.1", p + 1) and port_is_free("127.0.0.1", p + 2))
 
 
 class Served(NamedTuple):

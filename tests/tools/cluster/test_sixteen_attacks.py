@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from select import select
 from typing import Any
@@ -40,7 +40,8 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.net.tcp_link import Meeting
 from shardkv.raftlog.net.tcp_server import NO_TOKEN
 from shardkv.tools.harness.process_cluster import ProcessCluster
-from tests.tools.cluster.test_attacks import first, granted, until
+from tests.support.tokens import first, granted, until_token
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -62,15 +63,6 @@ BOMB = frame(b"\x81\x83\x01\x01\x9a" + (MAX_FRAME_BYTES - 64).to_bytes(4, "big")
 
 def requests(method: Method, args: list[Any], count: int = 1) -> bytes:
     return b"".join(encode_batch([encode_request(number + 1, int(method), args) for number in range(count)]))
-
-
-def wait_for(holds: Callable[[], object]) -> None:
-    async def wait() -> None:
-        with trio.fail_after(LIMIT_S):
-            while not holds():
-                await trio.sleep(0.02)
-
-    trio.run(wait)
 
 
 class Line:
@@ -149,10 +141,10 @@ class Target:
                     line.call(Method.PEER_TRANSFER, 0)
             return False
 
-        wait_for(leads)
+        until(leads)
 
     def logs(self, reason: str) -> None:
-        wait_for(lambda: reason in self.cluster._local.process(PEER).log_file.read_text())
+        until(lambda: reason in self.cluster._local.process(PEER).log_file.read_text())
 
     def serves(self) -> None:
         """A new client finds the group through the controller, writes and reads."""
@@ -169,7 +161,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
             settings.write(LIMITS)
         writer = (await granted(cluster, Role.WRITE))[Role.WRITE]
         await cluster.start(PEER)
-        await until(cluster, writer, 1, known=True)
+        await until_token(cluster, writer, 1, known=True)
         async with cluster.client() as kv:
             await kv.put("big", bytes(1 << 20))
             await kv.put_many({f"row {number}": bytes(1000) for number in range(300)})
@@ -245,7 +237,7 @@ def test_halfopen_connections_make_room_at_the_limit_of_the_settings_file(target
     before = target.status()["port"]["cut"].get("connections", 0)
     for _ in range(2 * CONNECTIONS):
         target.connect().send(Meeting(Hello(Kind.CLIENT, gid=1), target.tokens[role]).hello if role else b"")
-    wait_for(lambda: target.status()["port"]["cut"].get("connections", 0) > before)
+    until(lambda: target.status()["port"]["cut"].get("connections", 0) > before)
     target.logs(f"more than {CONNECTIONS} connections")
 
 
@@ -260,12 +252,12 @@ def test_thousands_of_long_replies_are_made_only_as_they_are_read(
     flood = requests(method, args, 4000)
     assert target.client(Role.NOBODY).ask(flood) == b""
     for role in USERS:
-        wait_for(lambda: target.status()["port"]["waiting"] < 10)
+        until(lambda: target.status()["port"]["waiting"] < 10)
         before = target.status()["port"]
         with target.lines:
             assert decode_replies(target.client(role).ask(flood))[0][1][0] == Code.OK
             target.serves()
-            wait_for(lambda: target.status()["port"]["waiting"] >= 10)
+            until(lambda: target.status()["port"]["waiting"] >= 10)
             port = target.status()["port"]
             assert port["answered"] - before["answered"] < 400 and "unread" not in port["cut"]
 
@@ -342,5 +334,5 @@ def test_shutdown_is_for_the_operator(target: Target) -> None:
     target.only_for(Role.ADMIN, Method.PEER_SHUTDOWN)
     target.serves()
     assert target.client(Role.ADMIN).call(Method.PEER_SHUTDOWN) == [Code.OK, True]
-    wait_for(lambda: not target.cluster._local.process(PEER).is_running())
+    until(lambda: not target.cluster._local.process(PEER).is_running())
     trio.run(target.cluster.start, PEER)

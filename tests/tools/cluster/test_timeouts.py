@@ -24,7 +24,7 @@ from shardkv.tools.sim.watch import InvariantBroken, Watch
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.run import play
 from shardkv.tools.swarm.shape import draw
-from tests.tools.cluster.test_edits import edit, up
+from tests.support.cluster_files import edit, up
 
 FAR = {"election_timeout_ms": 1000, "heartbeat_ms": 200}
 USUAL = RaftConfig()

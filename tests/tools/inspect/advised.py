@@ -22,9 +22,9 @@ from shardkv.tools.inspect.judge.findings import Finding, Verdict
 from shardkv.tools.inspect.judge.lost import lost_writes
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.show.verdict_text import headline, lines
-from tests.tools.cli.test_cli import call
-from tests.tools.cluster.test_disasters import KILLED_AFTER_ONE_SHARD
-from tests.tools.cluster.test_members import LIMIT_S, until
+from tests.support.cli import call
+from tests.support.disasters import KILLED_AFTER_ONE_SHARD
+from tests.support.waiting import LIMIT_S, until
 
 KEYS = [b"key-%d" % number for number in range(8)]
 

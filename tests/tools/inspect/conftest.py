@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from tests.tools.cluster.test_crash import clients
+from tests.support.clusters import clients
 from tests.tools.installed import made_once
 
 

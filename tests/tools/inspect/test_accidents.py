@@ -19,9 +19,9 @@ from shardkv.raftlog.storage import LOG_TABLES, read_hard, state_tables, write_h
 from shardkv.raftlog.types import LogId
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.records import u64
+from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
-from tests.tools.inspect.test_config_history import FIRST, SECOND, in_force, posted
 
 LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
 DAY_MS = 86_400_000

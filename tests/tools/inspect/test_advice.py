@@ -25,12 +25,12 @@ from shardkv.tools.inspect.judge.findings import Kind
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.show.verdict_text import headline
 from tests.releases.stored import unpack
-from tests.tools.cli.test_cli import call
-from tests.tools.cluster.test_members import until
+from tests.support.cli import call
+from tests.support.disks import LOG, faults, own_log, set_hard, start, write
+from tests.support.waiting import until
 from tests.tools.inspect.advised import KEYS, Advised
 from tests.tools.inspect.made import NOON_MS, Made
 from tests.tools.inspect.played_peer import TABLES
-from tests.tools.inspect.test_verdict import LOG, faults, own_log, set_hard, start, write
 
 GROUP = ("server-1-0", "server-1-1", "server-1-2")
 WITHOUT_A_COMMAND = {

@@ -14,11 +14,11 @@ import shardkv
 from shardkv import disks
 from shardkv import protocol as p
 from shardkv.tools.cluster.fork_server import Start
-from tests.test_readme import ROOT
+from tests.support.disks import FIRST, SECOND, in_force, posted
+from tests.support.pages import ROOT
 from tests.tools.inspect.made import Made, command, noop
 from tests.tools.inspect.played_peer import make_past
 from tests.tools.inspect.small_peer import damage_record
-from tests.tools.inspect.test_config_history import FIRST, SECOND, in_force, posted
 
 EXAMPLE = ROOT / "docs/examples/disk/test_controller_disk.py"
 

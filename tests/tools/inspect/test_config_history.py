@@ -8,20 +8,17 @@ from typing import Any, get_args
 
 import pytest
 
-from shardkv.config import ShardConfig
 from shardkv.ctrler.api import PastConfig
 from shardkv.ctrler.config_store import (
-    CURRENT,
     NEXT,
     Cancel,
     Change,
     config_key,
     pack_change,
-    pack_config,
     pack_past,
 )
 from shardkv.machine.kv_machine import Control, KvMachine, kvsrv_tables
-from shardkv.protocol import Command, DeleteShard, Freeze, Install, InstallChunk, Keep, Put, Revoke, encode_command
+from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, Put, Revoke, encode_command
 from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import Entry, LogId
@@ -29,21 +26,12 @@ from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.read.scan import events_of
+from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import CLUSTER, NOON_MS, Made, command, noop
 from tests.tools.inspect.made import command as entry_of
 
-FIRST = ShardConfig.initial(4).join({1: ["server-1-0"]})
-SECOND = FIRST.join({2: ["server-2-0"]})
 MOVED = [shard for shard in range(4) if SECOND.shards[shard] == 2]
-
-
-def posted(config: ShardConfig, version: int, request: bytes = b"") -> Command:
-    return Put(NEXT.encode(), pack_change(Change(config, request)), version)
-
-
-def in_force(config: ShardConfig, version: int) -> Command:
-    return Put(CURRENT.encode(), pack_config(config), version)
 
 
 def controllers() -> list[Entry]:

@@ -26,9 +26,9 @@ from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.stopped import Started
 from tests.measure.long_log import make_long_log
+from tests.support.processes import youngest
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.small_peer import LAST, entry, make_peer
-from tests.tools.inspect.test_reader import youngest
 
 PAGE = 4096
 START = """

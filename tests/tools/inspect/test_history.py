@@ -16,10 +16,10 @@ from shardkv.raftlog.types import Entry
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import moment
 from shardkv.tools.inspect.write.export import export_peer
+from tests.support.disks import FIRST, in_force, posted
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, noop
 from tests.tools.inspect.played_peer import Past, make_past
-from tests.tools.inspect.test_config_history import FIRST, in_force, posted
 
 NEW = p.summary_without_source
 

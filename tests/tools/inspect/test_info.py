@@ -6,11 +6,11 @@ import json
 import shutil
 from pathlib import Path
 
+from tests.support.disks import FIRST, SECOND, in_force, posted
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import CLUSTER, Made, command, commands, noop
 from tests.tools.inspect.played_peer import make_past
 from tests.tools.inspect.small_peer import damage_record
-from tests.tools.inspect.test_config_history import FIRST, SECOND, in_force, posted
 
 
 def test_a_controller_recovers_the_configuration_in_its_log(tmp_path: Path) -> None:

@@ -26,9 +26,8 @@ from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
-from tests.ctrler.test_answers import Operator
-from tests.ctrler.test_rebuild import SHARDS
-from tests.ctrler.test_recovery import IN, disk_of, recover
+from tests.support.reconfiguration import Operator
+from tests.support.recovery import IN, SHARDS, disk_of, recover
 
 TAG = next(tag for n in range(99) if shard_of(tag := b"{%d}" % n, SHARDS) == 0)
 KEYS = [TAG + name for name in (b"a", b"b", b"c", b"d", b"e", b"f", b"g", b"\xff\x00", b"\x1b[2J", b"h", b"i", b"j")]

@@ -14,8 +14,8 @@ from shardkv.tools.inspect.judge.cross_check import Group
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.peer_check import notes
 from shardkv.tools.inspect.judge.verdict import judge
+from tests.support.disks import LOG, own_log, start, write
 from tests.tools.inspect.made import MEMBERS, Made, note
-from tests.tools.inspect.test_verdict import LOG, own_log, start, write
 
 
 def log_with(members: Membership) -> list[Entry]:

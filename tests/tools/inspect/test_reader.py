@@ -10,12 +10,7 @@ import pytest
 
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
 from tests.measure.long_log import make_long_log
-
-
-def youngest(pid: int) -> set[int]:
-    """The descendants of a process, itself included, that have no children."""
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return set().union(*(youngest(int(child)) for child in children)) if children else {pid}
+from tests.support.processes import youngest
 
 
 def state(pid: int) -> str:

@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
-from tests.tools.cluster.test_crash import clients, running
+from tests.support.clusters import clients, running
 
 pytestmark = pytest.mark.process
 

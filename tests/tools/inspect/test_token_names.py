@@ -17,9 +17,9 @@ from shardkv.tools.inspect.read.directory import open_log
 from shardkv.tools.inspect.read.token_names import token_name
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
-from tests.raftlog.test_authors import stored
 from tests.releases.stored import call
-from tests.tools.cluster.test_redis_programs import redis_port
+from tests.support.raft_groups import stored
+from tests.support.redis_port import redis_port
 
 
 def written(directory):

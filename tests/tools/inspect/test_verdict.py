@@ -17,38 +17,17 @@ import pytest
 import shardkv
 from shardkv.protocol import Put
 from shardkv.raftlog.codec import dumps
-from shardkv.raftlog.storage import LOG_TABLES, append_entries, read_hard, write_hard
+from shardkv.raftlog.storage import LOG_TABLES, append_entries
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.ask.gather import survey
 from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.judge.cross_check import Group, cross_check
 from shardkv.tools.inspect.judge.verdict import judge
+from tests.support.disks import LOG, faults, own_log, set_hard, start, write
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
 from tests.tools.seen import Seen
-
-LOG = [noop(2, 2, 0), *commands(3, 9, 2)]
-
-
-def write(folder: Path, *peers: Made) -> list[Path]:
-    return [peer.write(folder) for peer in peers]
-
-
-def faults(*paths: Path) -> list[tuple[str, tuple[str, ...]]]:
-    return [(found.kind, found.suspects) for found in judge(paths).findings if found.severity == "fault"]
-
-
-def set_hard(directory: Path, **fields: Any) -> None:
-    with closing(LmdbEngine.open(directory / "log", LOG_TABLES, None)) as log, log.write() as txn:
-        write_hard(txn, replace(read_hard(txn), **fields))
-
-
-def own_log(folder: Path, name: str, *lines: dict[str, Any] | str) -> None:
-    (folder / "logs").mkdir(exist_ok=True)
-    texts = (line if isinstance(line, str) else json.dumps({"time": NOON_MS + 50, **line}) for line in lines)
-    (folder / "logs" / f"{name}.jsonl").write_text("\n".join(texts))
-
 
 # --- rollback --------------------------------------------------------------------------------------------------------
 
@@ -163,10 +142,6 @@ def test_no_peer_is_to_be_replaced_by_a_group_without_a_majority(tmp_path: Path)
     shutil.rmtree(tmp_path / "server-1-1")
     (back,) = (found for found in judge([tmp_path]).findings if found.kind == "rolled-back")
     assert "peer replace" not in back.advice and "Start server-1-2 and only one of the others" in back.advice
-
-
-def start(ms: int, boot: int, term: int = 2, mode: str = "voter") -> dict[str, Any]:
-    return {"time": NOON_MS + ms, "event": "recovered", "boot": boot, "term": term, "mode": mode}
 
 
 @pytest.mark.parametrize(

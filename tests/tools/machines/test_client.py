@@ -19,7 +19,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.testing import ProcessGroup, Simulation, start_group
 from shardkv.tools.chaos.load import LoadClient, MachineClient, Meter
 from shardkv.tools.machines.client import CommandClient
-from tests.tools.machines.test_machine_cluster import Bank
+from tests.support.machines import Bank
 
 
 async def use(client: CommandClient, pause_all) -> None:

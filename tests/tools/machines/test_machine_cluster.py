@@ -6,20 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.store.engine import WriteTxn
-from shardkv.testing import ProcessGroup, SimpleMachine
+from shardkv.testing import ProcessGroup
 from shardkv.tools.cluster.errors import ClusterError
-
-
-class Bank(SimpleMachine):
-    """Knows one account, and raises an exception for all others."""
-
-    tables = ("bank",)
-
-    def execute(self, txn: WriteTxn, command: bytes) -> bytes:
-        total = {b"ann": 1}[command] + int(txn.get("bank", command) or 0)
-        txn.put("bank", command, b"%d" % total)
-        return b"%d" % total
+from tests.support.machines import Bank
 
 
 @pytest.mark.process

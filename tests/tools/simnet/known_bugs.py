@@ -15,7 +15,7 @@ from hypercorn.trio import serve
 from trio_websocket import ConnectionClosed, WebSocketRequest, open_websocket, serve_websocket
 
 from shardkv.tools.simnet import World
-from tests.tools.simnet.test_programs import answer
+from tests.support.hosts import answer
 
 Send = Callable[[dict[str, Any]], Awaitable[None]]
 

@@ -20,42 +20,10 @@ import trio
 
 from shardkv.testing import NotSimulated, World
 from shardkv.tools.simnet.faults import Fault, Plan
+from tests.support.hosts import after_crash, contents, everything, play, restarted, stories
 from tests.tools.simnet.mistakes import sync_folder, write_synced
-from tests.tools.simnet.test_files import after_crash, contents, everything
-
-
-def play(main, seed=1, **options):
-    world = World(seed, **options)
-    try:
-        return world.run(main, world)
-    finally:
-        world.close()
-
-
-def restarted(program, *args, how="crash", **options):
-    """The program runs, its host goes down, and it runs again. Returns the files then."""
-
-    async def main(world):
-        host = world.host("a", program, *args)
-        await trio.sleep(1)
-        getattr(host, how)()
-        host.start()
-        await trio.sleep(1)
-        return contents(host)
-
-    return play(main, **options)
-
 
 # --- moments ---------------------------------------------------------------------------------------------------------------
-
-
-def stories(program, kind="crash", seeds=4):
-    async def main(world):
-        world.host("a", program)
-        await world.inject_faults(10, kinds=[kind], every_s=0.5, lasts_s=1)
-        return [text for _, text in world._story]
-
-    return [text for seed in range(seeds) for text in play(main, seed)]
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from shardkv.testing import HostCrashed
-from tests.tools.simnet.test_crashes import play, restarted
+from tests.support.hosts import play, restarted
 
 
 def at_each_turn(program, *, turns=12, paused=False):

@@ -20,8 +20,9 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.tools.simnet import Host, NotSimulated, World
+from shardkv.tools.simnet import NotSimulated, World
 from shardkv.tools.simnet.disk import File
+from tests.support.hosts import after_crash, contents, everything, sync_folder
 
 
 def write_at(path: str, data: bytes, at: int) -> None:
@@ -58,31 +59,6 @@ ACTS: dict[str, Callable[[str, str, bytes, int], object]] = {
 }
 
 
-def after_crash(write: Callable[[], None], seed: int = 1) -> tuple[dict[str, bytes], World]:
-    """What is in a host's folder when it is up again after a crash."""
-    found: dict[str, bytes] = {}
-
-    async def main() -> None:
-        host = world.host("a")
-        await host.run(trio.to_thread.run_sync, write)
-        host.crash()
-        host.start()
-        found.update(contents(host))
-
-    world = World(seed)
-    world.run(main)
-    return found, world
-
-
-def contents(host: Host) -> dict[str, bytes]:
-    return {str(path.relative_to(host.folder)): path.read_bytes() for path in host.folder.rglob("*") if path.is_file()}
-
-
-def everything(write: Callable[[], None]) -> set[tuple[tuple[str, bytes], ...]]:
-    """What several seeds leave."""
-    return {tuple(sorted(after_crash(write, seed)[0].items())) for seed in range(40)}
-
-
 def synced(path: str, data: bytes) -> None:
     """Write a file as one should."""
     with Path(path).open("wb") as file:
@@ -90,12 +66,6 @@ def synced(path: str, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     sync_folder(".")
-
-
-def sync_folder(path: str) -> None:
-    folder = os.open(path, os.O_RDONLY)
-    os.fsync(folder)
-    os.close(folder)
 
 
 def test_each_host_has_its_own_folder() -> None:

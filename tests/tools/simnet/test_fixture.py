@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.tools.installed import WITHOUT_HYPOTHESIS
+from tests.support.inner_pytest import run_pytest, suite
 
 SUITE = """
 import pytest, trio
@@ -71,20 +68,6 @@ async def test_it_hangs(world):
     if world.seed == 1:
         await trio.sleep_forever()
 """
-
-
-def run_pytest(folder: Path, *options: str, others: bool = False) -> subprocess.CompletedProcess[str]:
-    """pytest in a folder, as of somebody who has installed shardkv, and perhaps `others`."""
-    less = () if others else WITHOUT_HYPOTHESIS
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *less, *options]
-    env = {**os.environ, "PYTHONHASHSEED": "0"}
-    return subprocess.run(command, cwd=folder, capture_output=True, text=True, env=env)
-
-
-def suite(folder: Path, text: str, *options: str, others: bool = False) -> str:
-    """What pytest says about a file with these tests."""
-    (folder / "test_suite.py").write_text(text)
-    return run_pytest(folder, "-W", "error", *options, others=others).stdout
 
 
 @pytest.mark.mostly_slow

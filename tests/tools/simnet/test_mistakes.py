@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.testing import NotSimulated
+from tests.support.inner_pytest import swept
 from tests.tools.simnet.mistakes import (
     SERVERS,
     AnswerBeforeSync,
@@ -22,7 +23,6 @@ from tests.tools.simnet.mistakes import (
     play,
     write_twice,
 )
-from tests.tools.simnet.test_sweep import swept
 
 NEED_NO_DISK_FAULT = [kind for kind in SERVERS if kind not in (SyncErrorIgnored, ShortWriteIgnored)]
 ALIKE = ((NoChecksum, TornTailKept, SyncErrorIgnored), (NoSyncOfTheFolder, RemoveBeforeRename))

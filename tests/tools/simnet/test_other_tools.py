@@ -4,23 +4,15 @@ folders of their own, and only the processes of these tests see them."""
 from __future__ import annotations
 
 import json
-import os
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests.tools.simnet.test_fixture import suite
+from tests.support.inner_pytest import installed, suite
 
 pytestmark = pytest.mark.system
-
-
-def installed(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if not (path := Path(sys.prefix, folder)).exists():
-        pytest.skip(f"{path} is missing: `make test-tools` makes it")
-    monkeypatch.setenv("PYTHONPATH", str(path), prepend=os.pathsep)
 
 
 HEAD = """

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.simnet.test_fixture import run_pytest
+from tests.support.inner_pytest import run_pytest
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGE = "".join((DOCS / f"simulated-{name}.md").read_text(encoding="utf-8") for name in ("network", "disks"))

@@ -6,7 +6,6 @@ from functools import partial
 
 import anyio
 import anyio.abc
-import h11
 import httpx
 import pytest
 import trio
@@ -19,28 +18,9 @@ from starlette.routing import Route
 from trio_websocket import ConnectionClosed, WebSocketRequest, open_websocket, serve_websocket
 
 from shardkv.tools.simnet import World
+from tests.support.hosts import answer
 
 # --- httpx and h11 -----------------------------------------------------------------------------------------------------
-
-
-async def answer(stream: trio.SocketStream) -> None:
-    """Serve one HTTP connection with h11."""
-    connection = h11.Connection(h11.SERVER)
-    target = b""
-    while True:
-        match connection.next_event():
-            case h11.NEED_DATA:
-                connection.receive_data(await stream.receive_some())
-            case h11.Request(target=target):
-                pass
-            case h11.EndOfMessage():
-                body = b"you asked for " + target
-                head = h11.Response(status_code=200, headers=[("content-length", str(len(body)))])
-                parts = [connection.send(event) for event in (head, h11.Data(data=body), h11.EndOfMessage())]
-                await stream.send_all(b"".join(part for part in parts if part))
-                connection.start_next_cycle()
-            case h11.ConnectionClosed():
-                return
 
 
 async def test_httpx_and_h11(world: World) -> None:

@@ -17,8 +17,7 @@ import pytest
 import trio
 
 from shardkv.testing import NotSimulated
-from tests.tools.simnet.test_crashes import play, restarted, stories
-from tests.tools.simnet.test_files import after_crash, sync_folder
+from tests.support.hosts import after_crash, play, restarted, stories, sync_folder
 
 
 def log(*args):

@@ -13,29 +13,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.testing import HostCrashed, NotSimulated, World
+from shardkv.testing import HostCrashed, World
 from shardkv.tools.pytest_plugin.options import crash_points
 from shardkv.tools.simnet.disk import LOSSES
-from shardkv.tools.simnet.sweep import Ending, Play, Sweep
-from tests.tools.simnet.test_fixture import run_pytest, suite
-
-
-def played(play, test, *args, seed=1):
-    world = World(seed)
-    play.attach(world)
-    try:
-        world.run(test, world, *args)
-    except (AssertionError, NotSimulated) as error:
-        return Ending(str(error) or "fails")
-    finally:
-        world.close()
-    return Ending()
-
-
-def swept(test, *args, seed=1, **options):
-    sweep = Sweep(**options)
-    sweep.run(lambda play: played(play, test, *args, seed=seed))
-    return sweep
+from shardkv.tools.simnet.sweep import Play
+from tests.support.inner_pytest import played, run_pytest, suite, swept
 
 
 async def once(world, program):

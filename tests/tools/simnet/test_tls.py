@@ -14,7 +14,7 @@ import trio
 import trustme
 
 from shardkv.tools.simnet import LinkConditions, World
-from tests.tools.simnet.test_programs import answer
+from tests.support.hosts import answer
 
 
 def make_certificates(folder: Path) -> None:

@@ -1,0 +1,18 @@
+"""A right and a wrong history in Jepsen's format."""
+
+from __future__ import annotations
+
+REGISTER = """\
+{:type :invoke, :f :read, :value nil, :process 0, :time 1000000, :index 0}
+{:type :ok, :f :read, :value nil, :process 0, :time 2000000, :index 1}
+{:type :info, :f :start, :value "cut off [n1 n2]", :process :nemesis, :time 2500000, :index 2}
+{:type :invoke, :f :write, :value 3, :process 1, :time 3000000, :index 3}
+{:type :invoke, :f :cas, :value [3 4], :process 2, :time 3500000, :index 4}
+{:type :info, :f :write, :value 3, :process 1, :time 4000000, :index 5, :error :timeout}
+{:type :ok, :f :cas, :value [3 4], :process 2, :time 5000000, :index 6}
+{:type :invoke, :f :cas, :value [0 1], :process 0, :time 5500000, :index 7}
+{:type :fail, :f :cas, :value [0 1], :process 0, :time 5600000, :index 8}
+{:type :invoke, :f :read, :value nil, :process 0, :time 6000000, :index 9}
+"""
+RIGHT = REGISTER + "{:type :ok, :f :read, :value 4, :process 0, :time 7000000, :index 10}\n"
+WRONG = REGISTER + "{:type :ok, :f :read, :value 3, :process 0, :time 7000000, :index 10}\n"

@@ -1,0 +1,52 @@
+"""Run pytest with our plugin on a user's test file."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shardkv.testing import NotSimulated, World
+from shardkv.tools.simnet.sweep import Ending, Sweep
+from tests.tools.installed import WITHOUT_HYPOTHESIS
+
+
+def run_pytest(folder: Path, *options: str, others: bool = False) -> subprocess.CompletedProcess[str]:
+    """pytest in a folder, as of somebody who has installed shardkv, and perhaps `others`."""
+    less = () if others else WITHOUT_HYPOTHESIS
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *less, *options]
+    env = {**os.environ, "PYTHONHASHSEED": "0"}
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, env=env)
+
+
+def suite(folder: Path, text: str, *options: str, others: bool = False) -> str:
+    """What pytest says about a file with these tests."""
+    (folder / "test_suite.py").write_text(text)
+    return run_pytest(folder, "-W", "error", *options, others=others).stdout
+
+
+def played(play, test, *args, seed=1):
+    world = World(seed)
+    play.attach(world)
+    try:
+        world.run(test, world, *args)
+    except (AssertionError, NotSimulated) as error:
+        return Ending(str(error) or "fails")
+    finally:
+        world.close()
+    return Ending()
+
+
+def swept(test, *args, seed=1, **options):
+    sweep = Sweep(**options)
+    sweep.run(lambda play: played(play, test, *args, seed=seed))
+    return sweep
+
+
+def installed(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not (path := Path(sys.prefix, folder)).exists():
+        pytest.skip(f"{path} is missing: `make test-tools` makes it")
+    monkeypatch.setenv("PYTHONPATH", str(path), prepend=os.pathsep)

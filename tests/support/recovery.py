@@ -1,0 +1,79 @@
+"""Lose the controllers or a group of a simulated cluster, and recover them."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import trio
+
+from shardkv.config import shard_of
+from shardkv.machine.group_machine import GroupMachine
+from shardkv.peer.standing import Standing
+from shardkv.raftlog.storage import SlotReadTxn, read_slot
+from shardkv.store.memory_engine import MemoryEngine
+from shardkv.tools.backup.floor import SINCE_MS
+from shardkv.tools.inspect.read.directory import View
+from shardkv.tools.recovery.copies import survivor
+from shardkv.tools.recovery.recovery import Recovery
+from shardkv.tools.sim.cluster import start_cluster
+from shardkv.tools.sim.world import simulate
+from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
+
+KEYS = {b"k%d" % number: b"v%d" % number for number in range(12)}
+SHARDS = 4
+
+
+async def has_all_keys(cluster):
+    kv = cluster.client(deadline_s=20)
+    assert {key: (await kv.get(key)).value for key in KEYS} == KEYS
+
+
+def state_of(cluster, gid, shard):
+    peer = cluster.group(gid).peers[0]
+    return peer.machine.record(peer.node.view, shard).state
+
+
+async def lose_controllers_while(cluster, holds, shard, gid):
+    """They move a shard until `holds()`. Returns the cluster with new ones."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.controller_client().move, shard, gid)
+        await cluster._world._until(holds, 0.0002)
+        cluster.store.crash()
+        nursery.cancel_scope.cancel()
+    return with_new_controllers(cluster)
+
+
+def standing_of(cluster, gid, past, directory=None):
+    caller = cluster.controller_client()._group
+    return Standing(caller, gid, {f"server-{gid}-0": f"server-{gid}-0"}, lambda: past, directory)
+
+
+IN = {shard: next(key for key in KEYS if shard_of(key, SHARDS) == shard) for shard in range(SHARDS)}
+"""A key of each shard. Group 1 has the shards 0 and 2, and group 2 the others."""
+
+
+def with_keys(body, replicas=1, seed=1):
+    async def whole(world):
+        cluster = await start_cluster(world, groups=2, replicas=replicas, ctrl_peers=1, shards=SHARDS)
+        await cluster.client().put_many(KEYS)
+        with ExitStack() as stack:
+            await body(cluster, stack)
+
+    simulate(whole, limit_s=400.0, seed=seed)
+
+
+def disk_of(cluster, stack, gid, peer=0):
+    """The source that a copy of the peer's disk is now."""
+    world, machine, name = cluster._world, GroupMachine(SHARDS), cluster.group(gid).names[peer]
+    log, meta = (stack.enter_context(MemoryEngine(world._disks[name, kind].copy()).read()) for kind in ("log", "state"))
+    state = SlotReadTxn(meta, {"meta": "meta", **{table: f"{table}@{read_slot(meta)}" for table in machine.tables}})
+    return survivor(stack, gid, peer, View(log, meta, state, machine), lambda: world._wall_ms(name))
+
+
+async def recover(cluster, lost, sources, new=(), **options):
+    def wall_ms():
+        return SINCE_MS + int(trio.current_time() * 1000)
+
+    recovery = Recovery(cluster.controller_client(), lost, sources, wall_ms=wall_ms, **options)
+    plan = await recovery.plan()
+    return plan and await recovery.carry_out(plan, {gid: addresses_of(cluster)[gid] for gid in new})
