@@ -28,6 +28,7 @@ from tests.tidy_rules import (
     no_path_of_one_machine,
     no_registry_host,
     no_sleep_in_tests,
+    no_test_file_is_imported,
     nothing_is_unpickled_or_evaluated,
     nothing_left_for_later,
     nothing_new_is_raised_in_except_star,
@@ -252,6 +253,9 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         "tests/a.py:4:",
     ),
     (no_sleep_in_tests, {"tests/a.py": "import time\ntime.sleep(1)\n"}, "tests/a.py:2:"),
+    (no_test_file_is_imported, {"tests/a.py": "from tests.test_b import c\n"}, "tests/a.py:1:"),
+    (no_test_file_is_imported, {"tests/a.py": "from . import test_b\n"}, "tests/a.py:1:"),
+    (no_test_file_is_imported, {"tests/a.py": "import tests.store.test_b\n"}, "tests/a.py:1:"),
     (no_sleep_in_tests, {"tests/a.py": "from time import sleep\n"}, "tests/a.py:1:"),
     (
         files_and_functions_are_short,

@@ -252,6 +252,15 @@ def imports_go_down(tree: Tree) -> list[str]:
     ]
 
 
+def no_test_file_is_imported(tree: Tree) -> list[str]:
+    return [
+        source.found(found.line, "imports a test file: move what both need to tests/support")
+        for source in tree.sources
+        for found in source.imports
+        if found.top == "tests" and ".test_" in f"{found.module}.{found.name}"
+    ]
+
+
 def there_is_one_import_name(tree: Tree) -> list[str]:
     """By its folder's name alone a module would be loaded a second time, and an installed one not be found. Names in texts
     count too: they start processes, plant bugs and patch modules."""
@@ -561,6 +570,7 @@ def lines_with(tree: Tree, pattern: re.Pattern[str], what: str) -> list[str]:
 
 RULES: tuple[Rule, ...] = (
     imports_go_down,
+    no_test_file_is_imported,
     there_is_one_import_name,
     one_module_imports_lmdb,
     pure_modules_are_pure,
