@@ -53,6 +53,7 @@ from shardkv.raftlog.net.frames import (
     encode_request,
 )
 from shardkv.raftlog.net.life import MOVING, SILENT, Silence
+from shardkv.raftlog.net.resolver import Resolver
 from shardkv.raftlog.net.tcp_link import RECEIVE_BYTES, HandshakeRefused, Outbox, Troubles, dial
 from shardkv.raftlog.net.tls import Stream, WrongCertificate
 from shardkv.raftlog.window import note_slow_bytes
@@ -170,7 +171,7 @@ class TcpTransport:
     async def run(self) -> None:
         """Keep connections to all other peers. Runs for ever; call it once."""
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            self._nursery, self._resolver = nursery, Resolver(nursery.start_soon)
             for peer, link in sorted(self._links.items()):
                 nursery.start_soon(self._keep, peer, link)
             await trio.sleep_forever()
@@ -197,7 +198,8 @@ class TcpTransport:
         outbox = link.outbox = Outbox(EARLY_BYTES_MAX)
         try:
             hello = Hello(Kind.PEER, self._cluster, self._gid, self._me, self._incarnation, peer, address=self.address)
-            stream, welcome = await dial(link.address, replace(hello, signs=True), self._token)
+            ips = await self._resolver.resolve(link.address[0])
+            stream, welcome = await dial(link.address, replace(hello, signs=True), self._token, ips)
         except HandshakeRefused as refused:
             self._troubles(f"peer {peer} at {where} refused this one: {refused}")
             link.redials = 0
@@ -319,6 +321,7 @@ class _Connection:
         self.closed = False
         self.why = ""
         """Why it is closed."""
+        self.is_resolving = False
         self.forked = False
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
@@ -412,6 +415,8 @@ class _Connection:
                 call.deadline = until
                 continue
             text = f"no answer from {self.address} in {call.timeout_s:g} s"
+            if self.is_resolving:
+                text += ": its DNS lookup has not ended"
             if call.keep:
                 call.keep = call.firm = False
                 call.end(None, StillOut(text, partial(self._wait, self, number, call)))
@@ -497,6 +502,7 @@ class TcpRpcClient:
         self._token = token
         self._cluster = cluster_id
         self._routes = routes or {}
+        self._resolver = Resolver(self.start_soon)
         self._numbers = count(1)
         self._connections: dict[tuple[str, int | None], _Connection] = {}
         self._others: list[TcpRpcClient] = []
@@ -511,7 +517,7 @@ class TcpRpcClient:
         """A client that proves another token, and is otherwise like this one. It is open as long as this one."""
         token = None if self._token is None else replace(self._token, secret=secret, second=b"")
         other = TcpRpcClient(self._cluster, self._routes, token)
-        other._nursery = self._nursery
+        other._nursery, other._resolver = self._nursery, self._resolver
         other.start_soon(other._end_late)
         self._others.append(other)
         return other
@@ -619,9 +625,12 @@ class TcpRpcClient:
         failure: Callable[[str], CallFailed] | None = None
         try:
             with connection.scope:
-                address = self._routes.get(connection.address, connection.address)
+                address = parse_address(self._routes.get(connection.address, connection.address))
+                connection.is_resolving = True
+                ips = await self._resolver.resolve(address[0])
+                connection.is_resolving = False
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True)
-                stream, welcome = await dial(parse_address(address), hello, self._token)
+                stream, welcome = await dial(address, hello, self._token, ips)
                 cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"

@@ -7,7 +7,7 @@ import hmac
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -27,6 +27,7 @@ from shardkv.raftlog.net.frames import (
     encode_batch,
     frame,
 )
+from shardkv.raftlog.net.resolver import connect_to_any
 from shardkv.raftlog.net.tls import Stream, TlsStream, encrypted
 
 CONNECT_S = 2.0
@@ -86,21 +87,22 @@ async def receive(stream: Stream, missing: int = 0) -> bytes:
             raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
 
 
-async def dial(address: Address, hello: Hello, token: Token | None = None) -> tuple[Stream, Welcome]:
+async def dial(
+    address: Address, hello: Hello, token: Token | None = None, ips: Sequence[str] = ()
+) -> tuple[Stream, Welcome]:
     """Connect and do the handshake. Returns the connection and the server's answer. With a token, both sides have
-    proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`."""
+    proved that they know it. Raises `OSError`, or its subclass `HandshakeRefused`.
+
+    `ips` are the host's addresses, from a `Resolver`. Without them the lookup must fit into `CONNECT_S`, too."""
     if token is not None and token.second:
         try:
-            return await dial(address, hello, replace(token, second=b""))
+            return await dial(address, hello, replace(token, second=b""), ips)
         except HandshakeRefused as refused:
             if refused.answer is not Answer.DENIED:
                 raise
         token = replace(token, secret=token.second, second=b"")
     with trio.move_on_after(CONNECT_S):
-        try:
-            raw = await trio.open_tcp_stream(*address)
-        except ValueError as error:  # a host name that can't be one
-            raise ConnectionError(f"{address[0]!r:.80} is no host: {error}") from error
+        raw = await connect_to_any(ips or address[:1], address[1])
         done = False
         try:
             tune(raw, SILENCE_S)

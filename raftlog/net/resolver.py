@@ -1,0 +1,107 @@
+"""Host names: DNS lookups, and a TCP connection to the first of a host's addresses that answers.
+
+**The rule**: a slow or failing name server does not make a peer unreachable whose address is known. A lookup runs in a task
+of its own, so its answer is kept even if nobody waits for it any more.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, zip_longest
+
+import trio
+
+LOOKUP_S = 30.0
+"""How long a lookup may take. By default the C library tries three name servers twice, for five seconds each."""
+FALLBACK_S = 0.1
+"""If a lookup has taken this long, callers use the last answer."""
+NEXT_ADDRESS_S = 0.25
+"""If a connection to one address of a host takes longer, the next address is tried beside it (RFC 8305)."""
+
+
+@dataclass
+class _Name:
+    """What is known of a host name. `done` exists while a lookup runs."""
+
+    ips: Sequence[str] = ()
+    done: trio.Event | None = None
+    began: float = 0.0
+    failure: str = ""
+    is_unknown: bool = False
+    """The name server has answered that there is no such name."""
+
+
+class Resolver:
+    """The lookups of one client or peer: at most one at a time for each name. `start_soon` starts their tasks."""
+
+    def __init__(self, start_soon: Callable[[Callable[[], Awaitable[None]]], None]) -> None:
+        self._start_soon = start_soon
+        self._names: dict[str, _Name] = {}
+
+    async def resolve(self, host: str) -> Sequence[str]:
+        """The IP addresses of a host. Raises `ConnectionError` if there is no such host, and `TimeoutError` if the name
+        servers give no answer and have never given one."""
+        with suppress(OSError, ValueError):
+            socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host)
+            return (host,)
+        name = self._names.setdefault(host, _Name())
+        if name.done is None:
+            name.done, name.began = trio.Event(), trio.current_time()
+            self._start_soon(partial(_look_up, host, name, name.done))
+        with trio.move_on_at(name.began + FALLBACK_S if name.ips else float("inf")):
+            await name.done.wait()
+        if not name.ips:
+            raise (ConnectionError if name.is_unknown else TimeoutError)(
+                f"the DNS lookup of {host!r:.80} failed: {name.failure}"
+            )
+        return name.ips
+
+
+async def _look_up(host: str, name: _Name, done: trio.Event) -> None:
+    try:
+        with trio.fail_after(LOOKUP_S):
+            found = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        families: dict[int, list[str]] = {}
+        for family, _, _, _, (ip, *rest) in found:
+            families.setdefault(family, []).append(f"{ip}%{rest[2]!s}" if rest[2:] and rest[2] else str(ip))
+        name.ips = [ip for ip in chain(*zip_longest(*families.values())) if ip]  # IPv6 and IPv4 in turn
+    except trio.TooSlowError:
+        name.failure, name.is_unknown = f"no answer in {LOOKUP_S:g} s", False
+    except (OSError, ValueError) as error:  # ValueError: the text cannot be a host name
+        name.failure = str(error)
+        name.is_unknown = not isinstance(error, OSError) or error.errno == socket.EAI_NONAME
+        if name.is_unknown:  # its last address may belong to another host by now
+            name.ips = ()
+    finally:
+        name.done = None
+        done.set()
+
+
+async def connect_to_any(ips: Sequence[str], port: int) -> trio.SocketStream:
+    """Connect to the first address that answers. Raises `OSError`. Trio does this only with a lookup of its own."""
+    if len(ips) == 1:
+        return await trio.open_tcp_stream(ips[0], port)
+    streams: list[trio.SocketStream] = []
+
+    async def attempt(ip: str, failed: trio.Event) -> None:
+        with suppress(OSError):
+            streams.append(await trio.open_tcp_stream(ip, port))
+            nursery.cancel_scope.cancel()
+        failed.set()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            for ip in ips:
+                nursery.start_soon(attempt, ip, failed := trio.Event())
+                with trio.move_on_after(NEXT_ADDRESS_S):
+                    await failed.wait()
+        if not streams:
+            raise OSError(f"all attempts to connect to port {port} of {', '.join(ips)} failed")
+        return streams.pop(0)
+    finally:
+        for stream in streams:
+            stream.socket.close()
