@@ -23,7 +23,7 @@ from shardkv.raftlog.messages import Heartbeat
 from shardkv.raftlog.net import tcp_link
 from shardkv.raftlog.net.access import Access, Role, Token
 from shardkv.raftlog.net.base import Request, TooLong, WrongServer
-from shardkv.raftlog.net.client_connection import PAUSE_S
+from shardkv.raftlog.net.client_connection import PAUSE_S, Quota
 from shardkv.raftlog.net.frames import (
     AT_WORK,
     MAX_FRAME_BYTES,
@@ -42,7 +42,7 @@ from shardkv.raftlog.net.frames import (
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_link import Meeting
-from shardkv.raftlog.net.tcp_server import TcpServer, _Share
+from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.raftlog.net.tls import Stream
 from tests.raftlog.net.worlds import CLUSTER, GID, INCARNATION, LIMIT_S, Inbox, Requests, TcpWorld
 
@@ -300,7 +300,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
     """However many connections use it."""
     served: list[float] = []
 
-    async def connection(share: _Share) -> None:
+    async def connection(share: Quota) -> None:
         while True:
             await share.wait(lambda: True)
             served.append(trio.current_time())
@@ -308,7 +308,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
             await trio.lowlevel.checkpoint()
 
     async def main() -> None:
-        share = _Share(ServerLimits())
+        share = Quota(ServerLimits())
         with trio.move_on_after(6):
             async with trio.open_nursery() as nursery:
                 for _ in range(40):
@@ -320,7 +320,7 @@ def test_a_token_gets_half_of_the_time_while_others_are_served() -> None:
 
 async def test_work_after_a_request_was_taken_counts_for_its_token(autojump_clock: trio.testing.MockClock) -> None:
     """To decode a put is a tenth of its work. If only that counted, a token could take nearly all the time."""
-    share = _Share(ServerLimits(turn_requests=4), worked_s=trio.current_time)
+    share = Quota(ServerLimits(turn_requests=4), worked_s=trio.current_time)
     share.unanswered = 4
     async with trio.open_nursery() as nursery:
         nursery.start_soon(share.wait, lambda: True)
