@@ -7,10 +7,12 @@ from random import Random
 import pytest
 import trio
 
+from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import CallFailed
 from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect_to_any
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
+from shardkv.tools.sim.tcp import ACCESS, TOKENS
 from shardkv.tools.simnet.names import Names
 from tests.raftlog.net.worlds import CLUSTER, GID, Inbox
 
@@ -39,13 +41,15 @@ async def serve():
         for request in requests:
             request.reply("here")
 
-    await TcpServer(CLUSTER, GID, 1, answer, Inbox(), lambda peer: 0, about_peer=answer).serve(("0.0.0.0", 7000))
+    await TcpServer(CLUSTER, GID, 1, answer, Inbox(), lambda peer: 0, about_peer=answer, access=ACCESS).serve(
+        ("0.0.0.0", 7000)
+    )
 
 
 async def test_calls_share_a_slow_lookup_and_say_that_they_wait_for_it(world, dns):
     world.host("server", serve)
     dns.delay_s = 5
-    async with TcpRpcClient() as rpc:
+    async with TcpRpcClient(token=TOKENS[Role.ADMIN]) as rpc:
         call = partial(rpc.call, "server:7000", 1, [])
         with pytest.raises(CallFailed, match="DNS lookup"):
             await call(gid=GID, timeout_s=1)
@@ -56,7 +60,7 @@ async def test_calls_share_a_slow_lookup_and_say_that_they_wait_for_it(world, dn
 @pytest.mark.parametrize(("delay_s", "error"), [(5, None), (1000, None), (0, socket.EAI_AGAIN)])
 async def test_a_restarted_peer_is_reached_at_its_last_address(world, dns, delay_s, error):
     host = world.host("server", serve)
-    transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ("server", 7000)}, Random(0))
+    transport = TcpTransport(CLUSTER, GID, 0, 1, {1: ("server", 7000)}, Random(0), TOKENS[Role.PEER])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(transport.run)
         await trio.sleep(1)
