@@ -128,6 +128,7 @@ class ClientConnection:
     ) -> None:
         self.who = who
         self.share = share
+        self.hello = hello
         self.token = hello.token
         self.role = role
         self.frame_requests_max = limits.frames_of(role).items
@@ -139,6 +140,8 @@ class ClientConnection:
         """None if it has not asked for signs of life."""
         self.queued = False
         """It has sent something that waits for its token's turn."""
+        self.is_sending = False
+        """A request has begun to arrive, and is not counted in `outstanding` yet."""
         self.heard_at = trio.current_time()
         self.closed = False
         self._left = False
@@ -211,6 +214,17 @@ class ClientConnection:
             self._counts.cut[about or "protocol"] += 1
             self._troubles(f"the connection of client {self.who} is closed: {why}", about or why)
             self._scope.cancel()
+
+    def close_spare(self) -> None:
+        """Close the connection to make room for another client. This one has done nothing wrong."""
+        self.closed = True
+        self._counts.cut["spare"] += 1
+        self._scope.cancel()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request or reply is under way."""
+        return not (self.is_sending or self.outstanding or self.resting or self.outbox.size_bytes)
 
     @property
     def full(self) -> bool:

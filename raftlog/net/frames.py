@@ -128,12 +128,16 @@ class Hello:
     """Where a peer listens. Programs that do not offer level 4 neither send nor read it."""
     signs: bool = False
     """The caller asks for signs of life (`life`)."""
+    client: bytes = b""
+    """Random bytes that all connections of one client have, if it may make several (`admission`)."""
 
     def encode(self) -> bytes:
         """As a frame."""
         who = [self.cluster, self.gid, self.sender, self.incarnation, self.to]
         row = [MAGIC, list(PROTOCOLS), int(self.kind), *who, self.token, self.nonce, self.level]
         address = self.address if len(self.address.encode()) <= MAX_ADDRESS_BYTES else ""
+        if self.client:
+            return frame(dumps([*row, address, self.signs, self.client]))
         return frame(dumps([*row, address, True] if self.signs else [*row, address] if address else row))
 
 
@@ -152,8 +156,10 @@ def decode_hello(body: bytes) -> Hello:
     if gid is None and kind == Kind.PEER:
         raise FrameError("no handshake: a peer names its group")
     address = row[11] if row[11:] and type(row[11]) is str else ""
-    signs = _is_true(row, 12)
-    return Hello(Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address, signs)
+    signs, client = _is_true(row, 12), row[13] if row[13:] and type(row[13]) is bytes else b""
+    return Hello(
+        Kind(kind), cluster, gid, sender, incarnation, to, token, nonce, level, protocol, address, signs, client
+    )
 
 
 def _is_true(row: list[Any], place: int) -> bool:

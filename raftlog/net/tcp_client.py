@@ -503,6 +503,8 @@ class TcpRpcClient:
         self._cluster = cluster_id
         self._routes = routes or {}
         self._resolver = Resolver(self.start_soon)
+        self._id = b""
+        """See `Hello.client`."""
         self._numbers = count(1)
         self._connections: dict[tuple[str, int | None], _Connection] = {}
         self._others: list[TcpRpcClient] = []
@@ -629,7 +631,7 @@ class TcpRpcClient:
                 connection.is_resolving = True
                 ips = await self._resolver.resolve(address[0])
                 connection.is_resolving = False
-                hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True)
+                hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id)
                 stream, welcome = await dial(address, hello, self._token, ips)
                 cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster

@@ -22,6 +22,7 @@ from shardkv.raftlog.codec import CodecError, read_head
 from shardkv.raftlog.messages import Envelope
 from shardkv.raftlog.net.access import Access, Role
 from shardkv.raftlog.net.address import Address, address_text
+from shardkv.raftlog.net.admission import Admission
 from shardkv.raftlog.net.base import EnvelopeSink, RequestSink
 from shardkv.raftlog.net.client_connection import (
     LARGE_BYTES,
@@ -154,6 +155,7 @@ class TcpServer:
         self._giving = False
         self._flush = trio.Event()
         self._open = self.counts.open
+        self._admission = Admission(self._limits, self.counts)
         self._newcomers = Newcomers()
         self._arriving: dict[ClientConnection, int] = {}
         self._pass = _Pass()
@@ -233,6 +235,7 @@ class TcpServer:
             "clients": self.clients,
             "waiting": counts.waiting,
             "refused": counts.refused,
+            "refusing": (self._certificate and self._certificate.rejection()) or self._admission.refusing(),
             "cut": dict(counts.cut),
             "answered": counts.answered,
             "answered_s": round(counts.answered_s, 6),
@@ -354,16 +357,7 @@ class TcpServer:
     def _reason_against_client(self, hello: Hello, role: Role) -> str:
         if hello.gid is None and self._about_peer is None:
             return "the caller does not say which group it means"
-        places = self._limits.clients_max
-        if hello.gid is None and role >= Role.ADMIN:  # the operator gets in, also if programs use the same token
-            places += (self._limits.connections_max - places) // 4
-            return f"there are {self.clients} clients, at most {places}" if self.clients >= places else ""
-        if role < Role.ADMIN:
-            places -= places // 16
-        if self.clients >= places:
-            return f"there are {self.clients} clients, at most {places}"
-        same, most = sum(client.token == hello.token for client in self._open), self._limits.clients_of_token_max
-        return f"there are {same} clients with this token, at most {most}" if hello.token and same >= most else ""
+        return self._admission.make_room(hello, role)
 
     def _reason_against_member(self, hello: Hello) -> str:
         if self._envelopes is None:
@@ -450,6 +444,7 @@ class TcpServer:
         await trio.sleep_until(share.new_clients_from)
         with suppress(trio.BrokenResourceError):
             while not client.closed and (data := await receive(stream)):
+                client.is_sending = True
                 while share.held_bytes > self._limits.held_bytes_max and client not in self._arriving:
                     client.queued = True
                     await trio.sleep(PAUSE_S)
@@ -460,6 +455,7 @@ class TcpServer:
                     await self._take_requests(data, deframer, client, sink)
                 finally:
                     share.held_bytes -= held
+                client.is_sending = deframer.in_a_frame
                 await client.wait_room()
 
     async def _take_requests(

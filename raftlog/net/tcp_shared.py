@@ -14,6 +14,7 @@ is free. A caller in another thread may take it, write a request and read the re
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -35,6 +36,7 @@ FULL_S = 5.0
 """If a peer takes no further connection, the loop needs those that there are. For so long, none is lent."""
 REST_S = 1.0
 """The loop does not watch a connection that it does not hold, until the guests have stayed away for this long."""
+CLOSED = "the connection was closed"
 
 Peer = tuple[str, int | None]
 """An address and a group."""
@@ -193,7 +195,7 @@ class Wire:
         except BlockingIOError:
             return None
         if not data:
-            self.why = self.why or "the connection was closed"
+            self.why = self.why or CLOSED
             return None
         if self._tls is not None:
             data = self._tls.unseal(data)
@@ -281,6 +283,7 @@ class SharedRpcClient(TcpRpcClient):
 
     async def __aenter__(self) -> TcpRpcClient:
         self.wires, self.copies, self.now = {}, set(), trio.lowlevel.current_clock().current_time
+        self._id = os.urandom(8)
         self._missed: set[Peer] = set()
         self._full_until: dict[Peer, float] = {}
         return await super().__aenter__()
@@ -343,6 +346,8 @@ class SharedRpcClient(TcpRpcClient):
         peer = connection.address, connection.gid
         if connection.stream is None:
             self._full_until[peer] = self.now() + FULL_S if self.wires.get(peer) else -inf
+            return
+        if connection.why == CLOSED:  # a full peer closes spare connections, and leaves the last one
             return
         for wire in self.wires.get(peer, ()):  # if the link is silent, each would take seconds to find that out
             if not wire.holder and wire.take(self):

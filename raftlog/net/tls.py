@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 import re
 import ssl
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import UTC, datetime
@@ -189,6 +190,8 @@ class _Served(NamedTuple):
     expires_s: int
     file: str
     """The name of the file with the certificate that expires first."""
+    caller: ssl.SSLContext
+    """What a caller with the same authority uses."""
 
 
 class Certificate:
@@ -210,6 +213,16 @@ class Certificate:
     def problem(self) -> str:
         """Why newer files were not used for the last connection; "" if there are none."""
         return self._served.problem
+
+    def rejection(self) -> str:
+        """Why callers with the authority no longer accept the certificate; "" if they do."""
+        served = self._served.current()
+        try:
+            if served.expires_s <= time.time():  # it may be an old authority that nobody needs
+                _shown_certificate(served.caller, served.context)
+        except ssl.SSLError as error:
+            return f"its certificate is not accepted: {_reason(error)}"
+        return ""
 
     def status(self) -> dict[str, Any]:
         """When the certificate or an authority first expires, in unix seconds, and why newer files are not used."""
@@ -234,7 +247,7 @@ def _read_served(cert: Path, key: Path | None, ca: Path | None) -> _Served:
     ends = [(_expires_s(one), cert.name) for one in (own, *chain.get_ca_certs(binary_form=True))]
     if ca is not None:
         ends += [(_expires_s(one), ca.name) for one in caller.get_ca_certs(binary_form=True)]
-    return _Served(context, sha256(own).digest(), *min(ends))
+    return _Served(context, sha256(own).digest(), *min(ends), caller)
 
 
 def _why_unusable(cert: Path, key: Path, certificates: int, error: ssl.SSLError) -> str:

@@ -69,6 +69,7 @@ def _families(status: BriefStatus, shards: Mapping[str, int], keys: int) -> Iter
     yield "shardkv_clients", "gauge", "Connected clients.", _one(port["clients"])
     yield "shardkv_waiting_requests", "gauge", "Requests that are not answered yet.", _one(port["waiting"])
     yield "shardkv_refused_connections", "counter", "Connections that were refused.", _one(port["refused"])
+    yield "shardkv_refusing_clients", "gauge", "1 while new clients are refused.", _one(int(bool(port.get("refusing"))))
     cut: list[Sample] = [({"why": why}, count) for why, count in sorted(port["cut"].items())]
     yield "shardkv_cut_connections", "counter", "Connections that ended because of a limit.", cut
     yield "shardkv_requests", "counter", "Requests answered.", _one(port["answered"])

@@ -36,6 +36,7 @@ class Problem(StrEnum):
     RECOVERING = "recovering"
     UNHEALTHY = "unhealthy"
     NO_CONTROLLERS = "no_controllers"
+    REFUSING = "refusing"
 
 
 class Member(NamedTuple):
@@ -100,6 +101,8 @@ class PortStatus(TypedDict):
     clients: int
     waiting: int
     refused: int
+    refusing: NotRequired[str]
+    """Why new clients get no connection now; "" if they do. Peers before 0.7.0 do not tell."""
     cut: dict[str, int]
     """How many connections each limit has ended."""
     answered: int

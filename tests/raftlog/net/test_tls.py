@@ -355,7 +355,19 @@ def test_an_authority_that_expires_first_is_named_in_either_file(tmp_path: Path)
         before = file.read_bytes()
         file.write_bytes(before + old.public_bytes(serialization.Encoding.PEM))
         assert Certificate(cert, key, ca).status() == {"expires_s": ends.timestamp(), "file": file.name, "problem": ""}
+        assert not Certificate(cert, key, ca).rejection()  # no caller needs that authority
         file.write_bytes(before)
+
+
+def test_a_port_whose_certificate_expires_while_it_runs_says_that_it_refuses_clients(tmp_path: Path) -> None:
+    cert, key, ca = authority(tmp_path)
+    own = Certificate(cert, key, ca)
+    port = TcpServer(CLUSTER, GID, 0, Requests(), certificate=own)
+    assert not port.status()["refusing"]
+    # The clock of OpenSSL cannot be set, so an expired certificate takes the place of the loaded one.
+    signed(tmp_path, "server", datetime(2002, 1, 1))
+    own._served._value = Certificate(cert, key)._served.current()._replace(caller=own._served.current().caller)
+    assert "expired" in port.status()["refusing"]
 
 
 def test_an_authority_may_come_through_a_pipe(tmp_path: Path) -> None:

@@ -251,6 +251,24 @@ def test_the_free_connections_to_a_peer_end_with_one_that_is_silent(cluster, pat
         assert kv.put("k", b"v") == 2
 
 
+def test_a_client_that_loses_a_spare_connection_keeps_its_other_one(patient):
+    cluster = Faulty(limits=ServerLimits(clients_max=2))
+    try:
+        with in_threads(cluster.address, deadline_s=LIMIT_S) as kv:
+            ready(kv)
+            (spare,) = wires_of(kv.client)
+            spare.take("busy")
+            kv.get("k")
+            spare.give_back("busy")
+            _, kept = wires_of(kv.client)
+            with in_threads(cluster.address, deadline_s=LIMIT_S) as newcomer:
+                assert newcomer.get("k") == (b"first", 1)
+                assert [kv.put("k", b"v") for _ in range(3)] == [2, 3, 4]
+                assert spare.why and not kept.why
+    finally:
+        cluster.end()
+
+
 def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patient, monkeypatch):
     """Otherwise a thread that calls without a pause would keep a lock from being renewed."""
     monkeypatch.setattr(tcp_shared, "FULL_S", LIMIT_S)

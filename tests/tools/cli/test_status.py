@@ -84,6 +84,7 @@ def test_a_cluster_that_is_well_is_told_so_at_once(status, old, listed):
         ({"health": "short of space: " + "only deletes pass " * 9}, "unhealthy", 1, "short of space"),
         ({"health": f"{WRITES_LOST}: two leaders"}, "unhealthy", 1, WRITES_LOST),
         ({"controllers_unheard_s": 10.2}, "no_controllers", 1, "has not heard the controllers for 10 s"),
+        ({"port": {"certificate": None, "refusing": "at most 3"}}, "refusing", 1, "refuses new clients: at most 3"),
     ],
 )
 def test_a_peer_that_does_not_do_its_part_is_named(status, old, said, problem, survives, words):

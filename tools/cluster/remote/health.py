@@ -17,7 +17,7 @@ from shardkv.peer.status import PATIENCE_S, UNHEARD_S, Follower, Member, Problem
 from shardkv.tools.cluster.remote.peer_calls import AnsweredRow, PeerRow, running, state_word
 from shardkv.tools.cluster.remote.unfinished import Step
 
-STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS})
+STILL_COUNTS = frozenset({Problem.UNHEALTHY, Problem.NO_CONTROLLERS, Problem.REFUSING})
 """With these a peer still votes, and stores what its leader sends."""
 ABSENT = frozenset({Problem.DEAD, Problem.SILENT, Problem.PAUSED, Problem.EMPTY})
 """The peer has not told its status. Each is also a `state` of its row."""
@@ -121,6 +121,8 @@ def _own_problems(row: AnsweredRow, group: Sequence[AnsweredRow], voters: int) -
         yield Problem.DIVERGED, "its state differs from the majority's at {}:{}".format(*row["applied"])
     elif row["health"] != "ok":
         yield Problem.UNHEALTHY, ""
+    if why := row["port"].get("refusing"):
+        yield Problem.REFUSING, f"refuses new clients: {why}"
     if (unheard_s := row.get("controllers_unheard_s", 0)) >= UNHEARD_S:
         yield (
             Problem.NO_CONTROLLERS,

@@ -1,0 +1,72 @@
+"""Which clients get a place at a port that is full.
+
+A client with threads has several connections, which name the same `Hello.client`. All but one are *spare*: they only make it
+faster.
+
+**The rule**: an idle spare connection is closed before another client's first one is refused. A client's last connection
+stays, and so does one with an open request.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.client_connection import ClientConnection, PortCounts
+from shardkv.raftlog.net.frames import Hello
+from shardkv.raftlog.net.server_limits import ServerLimits
+
+
+def _client_of(hello: Hello) -> tuple[bytes, int | None, bytes]:
+    return hello.token, hello.gid, hello.client
+
+
+class Admission:
+    """The limits for the number of clients at one port."""
+
+    def __init__(self, limits: ServerLimits, counts: PortCounts) -> None:
+        self._limits = limits
+        self._counts = counts
+        self._refused: dict[bytes, tuple[Hello, Role]] = {}
+        """By token: the last client that got no connection at all."""
+
+    def make_room(self, hello: Hello, role: Role) -> str:
+        """Close spare connections until this caller has a place. Returns why it has none, or ""."""
+        while True:
+            reason, rivals = self._limit_reached(hello, role)
+            if not reason or (hello.client and any(_client_of(one.hello) == _client_of(hello) for one in rivals)):
+                return reason
+            if (spare := _spare(rivals)) is None:
+                self._refused[hello.token] = hello, role
+                return reason
+            spare.close_spare()
+
+    def refusing(self) -> str:
+        """Why a client that was refused would be refused again now; "" if none would."""
+        for token, caller in list(self._refused.items()):
+            reason, rivals = self._limit_reached(*caller)
+            if reason and _spare(rivals) is None:
+                return reason
+            del self._refused[token]
+        return ""
+
+    def _limit_reached(self, hello: Hello, role: Role) -> tuple[str, list[ClientConnection]]:
+        """The limit that leaves no place for this caller, or "", and the connections that count for it."""
+        limits, places = self._limits, self._limits.clients_max
+        clients = [one for one in self._counts.open if not one.closed]
+        if hello.gid is None and role >= Role.ADMIN:  # the operator gets in, also if programs use the same token
+            places += (limits.connections_max - places) // 4
+        elif hello.token:
+            same, most = [one for one in clients if one.token == hello.token], limits.clients_of_token_max
+            if len(same) >= most:
+                return f"there are {len(same)} clients with this token, at most {most}", same
+        if role < Role.ADMIN:
+            places -= places // 16
+        return f"there are {len(clients)} clients, at most {places}" if len(clients) >= places else "", clients
+
+
+def _spare(connections: list[ClientConnection]) -> ClientConnection | None:
+    """The spare connection that has been idle for the longest time."""
+    counts = Counter(_client_of(one.hello) for one in connections if one.hello.client)
+    idle = (one for one in connections if counts[_client_of(one.hello)] > 1 and one.is_idle)
+    return min(idle, key=lambda one: one.heard_at, default=None)
