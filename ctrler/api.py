@@ -69,6 +69,7 @@ from shardkv.raftlog.codec import CodecError, array, shown
 from shardkv.raftlog.net.access import Role, Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import Reply, decode_reply, level_in, number_of, reason_of
+from shardkv.shell import command
 
 REQUEST_BYTES = 16
 """The length of a request id."""
@@ -460,8 +461,8 @@ class ControllerClient:
         try:
             reply = await self._call(method, [known, *args], 1, deadline_s, CHANGE_ATTEMPT_S, CHANGE_RESEND_S)
         except Maybe as late:
-            name = known.hex()
-            text = f"`shardkv ctrl request {name}` shows what becomes of it, and `ctrl cancel {name}` cancels it"
+            show, cancel = command("shardkv ctrl request", known.hex()), command("shardkv ctrl cancel", known.hex())
+            text = f"`{show}` shows what becomes of it, and `{cancel}` cancels it"
             raise Maybe(f"the change did not end in {deadline_s or 0:g} s and may continue: {text}") from late
         return number_of(reply)
 

@@ -79,6 +79,7 @@ from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
 from shardkv.replies import statuses_of
+from shardkv.shell import command
 from shardkv.store.failpoints import remote_step
 
 POST = remote_step("config.next", "the next configuration is posted")
@@ -114,7 +115,7 @@ def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -
         return ChangeOutcome(num)
     stay = [(gid, had) for gid, had in zip(asked.shards, decided.shards, strict=True) if gid != had]
     if lost := emptied.get(num):
-        why = f"group {lost} has lost its data; run `shardkv recover {lost}`"
+        why = f"group {lost} has lost its data; run `{command('shardkv recover', lost)}`"
         return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: {why}")
     if change.cancelled is Cancel.SILENCE:
         return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: a group did not accept its new shards")
@@ -319,7 +320,7 @@ class Controller(Records):
         moving |= repairs.left_out & (old.groups.keys() - new.groups.keys())  # it may have any of the missing shards
         if lost := repairs.lost & moving:
             raise Refused(
-                f"this change needs group {min(lost)}, which is lost: run `shardkv recover {min(lost)}` first"
+                f"this change needs group {min(lost)}, which is lost: run `{command('shardkv recover', min(lost))}` first"
             )
 
     async def _before_post(self, old: ShardConfig, new: ShardConfig) -> None:

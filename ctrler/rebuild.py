@@ -36,6 +36,7 @@ from shardkv.raftlog import features
 from shardkv.raftlog.levels import Level
 from shardkv.raftlog.net.base import was_turned_away
 from shardkv.replies import Holding, Holdings, decode_reply, holdings_of, level_in, ok_fields, reason_of
+from shardkv.shell import command
 
 GROUP_S = 10.0
 """How long a group may take to answer."""
@@ -307,7 +308,7 @@ class Rebuild:
         if refusals:
             raise refusals[0]
         if silent := sorted(groups.keys() - found.keys()):
-            options = " ".join(f"--lost {gid}" for gid in silent)
+            options = command("", lost=silent)
             raise Refused(
                 f"no answer from {listed('group', silent)} in {GROUP_S:g} s: start a majority of the peers and try again, "
                 f"or go on with {options}"

@@ -28,6 +28,7 @@ from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.machine.shards import State
 from shardkv.protocol import Install, InstallChunk, Keep, ListShards, decode_command, encode_command
 from shardkv.replies import decode_reply
+from shardkv.shell import command
 
 
 def need_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repairs) -> None:
@@ -35,9 +36,10 @@ def need_all_left_out(gids: Collection[int], current: ShardConfig, repairs: Repa
     that is left might serve a shard that has come back elsewhere. Raises `Refused`."""
     left_out = repairs.left_out & current.groups.keys()
     if not left_out.isdisjoint(gids) and not left_out <= set(gids):
+        recover = command("shardkv recover", *sorted({*left_out, *gids}))
         raise Refused(
-            f"the rebuild could not tell which of {listed('group', left_out)} has which shard: run `shardkv recover "
-            f"{' '.join(map(str, sorted({*left_out, *gids})))}`, or `shardkv ctrl rebuild` again if one of them is back"
+            f"the rebuild could not tell which of {listed('group', left_out)} has which shard: run `{recover}`, "
+            "or `shardkv ctrl rebuild` again if one of them is back"
         )
 
 

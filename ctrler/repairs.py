@@ -39,6 +39,7 @@ from shardkv.protocol import (
 from shardkv.raftlog.codec import array, dumps
 from shardkv.replies import decode_reply
 from shardkv.shard_copy import first_count
+from shardkv.shell import command
 
 REPAIRS = "repairs"
 REBUILD, RECOVERY = "rebuild", "recovery"
@@ -158,7 +159,7 @@ class RetiredGroup:
     ) -> list[Any]:
         """Refuse."""
         await trio.lowlevel.checkpoint()
-        return error(Code.REFUSED, f"it is given up: `shardkv recover {self.gid}` brings its shards back")
+        return error(Code.REFUSED, f"it is given up: `{command('shardkv recover', self.gid)}` brings its shards back")
 
     async def command(self, command: bytes, *, deadline_s: float | None, attempt_s: float = ATTEMPT_S) -> list[Any]:
         """Agree to the commands that end a move, and refuse the others."""

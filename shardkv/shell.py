@@ -13,11 +13,11 @@ from collections.abc import Sequence
 Word = str | bytes | int | os.PathLike[str]
 
 
-def command(start: str, /, *arguments: Word, **options: Word | Sequence[Word] | None) -> str:
+def command(start: str | Sequence[str], /, *arguments: Word, **options: Word | Sequence[Word] | None) -> str:
     """One line for a POSIX shell: `command("shardkv peer start", name, dir=folder)`.
 
-    `start` is taken as it is. An option's name has `_` for `-`, and may end with one, as in `from_`. True gives a flag, None
-    and False leave the option out, and a list or tuple repeats it.
+    `start` is shell text, or a list of words as `subprocess` takes it. An option's name has `_` for `-`, and may end with
+    one, as in `from_`. True gives a flag, None and False leave the option out, and a list or tuple repeats it.
 
     Pass paths as `Path`: one that begins with a dash gets `./`. If another argument begins with a dash, all arguments come
     last, after `--`. No program can be given a zero byte, so pass such keys in hex.
@@ -34,7 +34,8 @@ def command(start: str, /, *arguments: Word, **options: Word | Sequence[Word] | 
     texts = [_text(argument) for argument in arguments]
     plain = [_quoted(text) for text in texts]
     words = [*named, "--", *plain] if any(text.startswith("-") for text in texts) else [*plain, *named]
-    return " ".join([start, *words]).strip()
+    head = [start] if isinstance(start, str) else map(_quoted, start)
+    return " ".join([*head, *words]).strip()
 
 
 def wrapped(text: str, width: int, first: str = "", rest: str = "") -> list[str]:

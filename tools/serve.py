@@ -43,6 +43,7 @@ from shardkv.errors import leaves
 from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
+from shardkv.shell import command
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
 from shardkv.tools.cluster.files.toml_file import SettingsError, exposure
 
@@ -185,8 +186,8 @@ def serve(
     if failpoints is not None and not is_loopback(settings.listen[0]):
         return report.fail(f"{settings.name}: failpoints need a loopback address to listen on", USAGE)
     insecure = INSECURE if settings.encrypt is False and not is_loopback(settings.listen[0]) else ""
-    first = new if isinstance(file, Path) else None
-    return _serve(settings, report, first, failpoints, host or _host, [text for text in (*warnings, insecure) if text])
+    warnings = [text for text in (*warnings, insecure) if text]
+    return _serve(settings, report, file if isinstance(file, Path) else None, new, failpoints, host or _host, warnings)
 
 
 def _read(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
@@ -203,12 +204,13 @@ def _read(file: Path | Mapping[str, str]) -> tuple[PeerSettings, list[str]]:
 def _serve(
     settings: PeerSettings,
     report: EventWriter,
-    new: bool | None,
+    file: Path | None,
+    new: bool,
     failpoints: str | None,
     host: PeerKind,
     warnings: list[str],
 ) -> int:
-    """If `new` is None, the peer finds out by itself."""
+    """A peer without a `file` finds out by itself whether it is new."""
     import trio
 
     run, create = host(settings)
@@ -229,7 +231,7 @@ def _serve(
         report({"event": "trouble", "text": text})
     code = OK
     try:
-        if new is None:
+        if file is None:
             trio.run(_until_told, partial(_run_by_itself, run), settings, report)
             return OK
         if new:
@@ -238,7 +240,7 @@ def _serve(
             refuse_foreign(settings)
             create(settings)
         elif not has_data(settings.directory):
-            first = f"its first start of all needs --new: `shardkv serve --new {settings.name}.toml`"
+            first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
             return report.fail(f"{data_lost_text(settings.name, settings.directory)}; {first}", STORAGE)
         trio.run(_until_told, run, as_on_disk(settings), report)
     except* StoreError as group:

@@ -37,6 +37,7 @@ from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of
+from shardkv.shell import command
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 
@@ -309,7 +310,7 @@ class Router:
     def why_unserved(self, shard: int) -> str:
         """For people, if `group` finds none."""
         if gid := self.owner(shard):
-            return f"{UNSERVED}: group {gid} has not started, or was given up (`shardkv recover {gid}`)"
+            return f"{UNSERVED}: group {gid} has not started, or was given up (`{command('shardkv recover', gid)}`)"
         return f"{UNSERVED}: `shardkv status` says what comes next"
 
     def group(self, shard: int, *, ahead: bool, hinted: bool = True) -> GroupCaller | None:

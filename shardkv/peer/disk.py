@@ -43,6 +43,7 @@ from shardkv.raftlog.storage import (
     state_tables,
 )
 from shardkv.raftlog.types import ZERO, InitialState
+from shardkv.shell import command
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.directory import sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
@@ -134,7 +135,7 @@ def hard_state_lost(error: Exception, stamp: Stamp, folder: Path) -> HardStateLo
     name = peer_name(stamp.gid, stamp.peer)
     return HardStateLost(
         f"{error}. Only this file knew the peer's votes and acknowledged writes, so the peer does not start without it. "
-        f"`shardkv peer replace {name} --dir {folder}` gives it a new disk, which its group fills"
+        f"`{command('shardkv peer replace', name, dir=folder)}` gives it a new disk, which its group fills"
     )
 
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, PEER_PATTERN
+from shardkv.shell import command
 from shardkv.user_files import read_toml
 
 WORK = "upgrade.unfinished"
@@ -50,7 +51,7 @@ def way_on(path: Path) -> str:
     """The line about a file or a peer's directory of the first release."""
     return (
         f"{path} has the format of the first release: stop all peers, gather them in one folder as server-GROUP-PEER, "
-        f"and run `shardkv upgrade --dir {path.parent}`"
+        f"and run `{command('shardkv upgrade', dir=path.parent)}`"
     )
 
 

@@ -50,6 +50,7 @@ from shardkv.raftlog.node import Node
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering, fill_state, read_applied, state_tables
 from shardkv.raftlog.types import ZERO, InitialState, LogId, Mode
 from shardkv.replies import code_in, level_in, reply_array
+from shardkv.shell import command
 from shardkv.store.engine import CannotOpen, FormatMismatch, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 
@@ -425,9 +426,10 @@ class RaftReplica(Replica):
 
     def _with_way_out(self, lost: DiskWasLost) -> DiskWasLost:
         name = self.settings.name
+        way_out = command("shardkv peer replace", name, dir=self.settings.directory.parent)
         return DiskWasLost(
             f"{lost}: the old disk of {name} is lost, with its votes and acknowledged writes. The new one may not vote. "
-            f"`shardkv peer replace {name} --dir {self.settings.directory.parent}` gives it a disk that its group fills"
+            f"`{way_out}` gives it a disk that its group fills"
         )
 
     async def _watch_members(self) -> None:

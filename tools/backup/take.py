@@ -24,6 +24,7 @@ from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.window import Window
 from shardkv.replies import OK_FIELDS, Reply, ShardPage, decode_reply, reason_of, shard_page_of
+from shardkv.shell import command
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import CheckingWriter, Header, Progress, ShardHead, checked_head, quiet
 
@@ -77,7 +78,8 @@ class ClusterBackup:
                     await trio.sleep(AGAIN_S)
             if self._patience.cancelled_caught:
                 why = self._why or finder.timeout_text(self._deadline_s)
-                way = f"; `--without {gid}` saves the other groups" if (gid := self._router.owner(shard)) else ""
+                gid = self._router.owner(shard)
+                way = f"; `{command('', without=gid)}` saves the other groups" if gid else ""
                 raise Unavailable(f"there is no backup, because shard {shard} cannot be read: {why}{way}")
             self._why = ""
         self._catch_up(writer)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, put_out, tell
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail
 from shardkv.user_files import write_private
@@ -61,7 +62,7 @@ def powercut(
     if keep is not None and keep.exists() and any(keep.iterdir()):
         fail(f"--keep: {keep} is not empty", USAGE)
     try:
-        tell(f"recording {shlex.join(program)}")
+        tell(f"recording {command(program)}")
         recorded = record_program(program, checker, seed)
         place = keep or Path(tempfile.mkdtemp(prefix="shardkv-powercut-"))
         report = campaign(
@@ -95,7 +96,7 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
     for failure in row["failures"]:
         printed = Path(failure["kept"]).parent / "printed"
         write_private(printed, failure["owed"]["printed"])
-        failure["check"] = f"cd {shlex.quote(failure['kept'])} && {check} < ../printed"
+        failure["check"] = f"{command('cd', Path(failure['kept']))} && {check} < ../printed"
     if as_json:
         put_out(row)
         return

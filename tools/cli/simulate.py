@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.shell import command
 from shardkv.tools.cli.common import json_option, named_object, put_out, tell
 from shardkv.tools.common.failure import fail
 from shardkv.user_files import write_private
@@ -118,7 +119,7 @@ def _tell(outcome: Outcome, as_json: bool, *, always: bool = False) -> None:
     click.echo(f"  {outcome.shape}")
     for text in outcome.text.splitlines():
         click.echo(f"  {text}")
-    click.echo(f"  reproduce: shardkv simulate --seed {outcome.seed} --html seed-{outcome.seed}.html")
+    click.echo("  reproduce: " + command("shardkv simulate", seed=outcome.seed, html=f"seed-{outcome.seed}.html"))
 
 
 def _sums(report: Report, marks: bool, as_json: bool) -> None:

@@ -32,6 +32,7 @@ from pathlib import Path
 from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
 from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
+from shardkv.shell import command
 from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
 from shardkv.tools.cluster.errors import ClusterError, Tell
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
@@ -170,7 +171,7 @@ def _next_steps(folder: Path, manifest: Manifest) -> Iterator[str]:
     if manifest.secret is not None and manifest.secret.encrypt is False:
         yield "as before, nothing is encrypted"
     if manifest.local:
-        yield f"`shardkv up --detach --dir {folder}` starts the cluster"
+        yield f"`{command('shardkv up --detach', dir=folder)}` starts the cluster"
     elif manifest.groups[0].created:
         yield "copy each peer's file and directory to its machine, instead of the old ones, and run `shardkv serve FILE`"
         for name, data in data_directories(folder).items():

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shardkv import shell
 from shardkv.tools.legacy.names import legacy_options
 from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
 
@@ -108,13 +108,14 @@ def reproduce(item: pytest.Item, seed: int) -> str:
 
 def command(item: pytest.Item, seed: int, points: str = "") -> str:
     """The same command for a shell, perhaps with other crash points."""
-    return (f"PYTHONHASHSEED={HASH_SEED} " if HASH_SEED else "") + shlex.join(command_words(item, seed, points))
+    return (f"PYTHONHASHSEED={HASH_SEED} " if HASH_SEED else "") + shell.command(command_words(item, seed, points))
 
 
 def command_words(item: pytest.Item, seed: int, points: str = "") -> list[str]:
     """What repeats a test with its seed, from the directory in which pytest was started."""
     config = item.config
     path = os.path.relpath(file_of(item), config.invocation_params.dir)
+    path = f"./{path}" if path.startswith(("-", "@")) else path  # or pytest reads it as an option, or a file of options
     name = str(item.nodeid).partition("::")[2]
     words = ["pytest", f"{path}::{without_seed(name, seed)}", spelled(config, "--sim-seed"), str(seed)]
     if (limit := given(config, "--sim-limit")) is not None:

@@ -11,10 +11,12 @@ import ast
 import os
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from shardkv.shell import command
 from shardkv.tools.pytest_plugin.items import file_of, state_of, uses
 from shardkv.tools.pytest_plugin.network import runs_in_world
 from shardkv.tools.pytest_plugin.options import given
@@ -107,7 +109,7 @@ def _written(item: pytest.Function, seed: int, plan: Plan) -> str:
         path.write_text("".join(f"{line}\n" for line in _lines(item, name, seed, plan)), encoding="utf-8")
     except ValueError as error:
         return f"it is not written as a test: {error}"
-    return f"the same as a test: pytest {os.path.relpath(path, item.config.invocation_params.dir)}"
+    return f"the same as a test: {command('pytest', Path(os.path.relpath(path, item.config.invocation_params.dir)))}"
 
 
 def _lines(item: pytest.Function, name: str, seed: int, plan: Plan) -> Iterator[str]:

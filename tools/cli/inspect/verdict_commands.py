@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import shutil
 import sys
-import textwrap
 from dataclasses import asdict
 from pathlib import Path
 
 import click
 
+from shardkv.shell import wrapped
 from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import paths, progress_bar, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
@@ -61,11 +61,11 @@ def verdict(directories: list[Path], html_file: Path | None, as_json: bool) -> N
 
 
 def _fitted(line: str) -> str:
-    """In a terminal, long lines are broken between words."""
+    """In a terminal, long lines are broken between words, but not inside a command."""
     if not sys.stdout.isatty():
         return line
     width, indent = max(shutil.get_terminal_size().columns, 40), " " * (16 if line.startswith(" ") else 2)
-    return textwrap.fill(line, width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+    return "\n".join(wrapped(line, width, rest=indent))
 
 
 def _verified_file(file: Path) -> Row:

@@ -8,6 +8,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from shardkv.shell import command
 from shardkv.tools.common.page import ENTRIES_BLOCK, packed
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines
 
@@ -39,7 +40,7 @@ def entry_texts(place: Path, last: int) -> Texts:
         while size > PACKED_BYTES_MAX:
             size -= len(blocks.pop(next(iter(blocks))))
     why = f"not on this page, or unreadable ({problems[0]})" if problems else "not on this page"
-    return Texts(blocks, f"{why}: see `shardkv inspect log {place} --from INDEX`")
+    return Texts(blocks, f"{why}: see `{command('shardkv inspect log', place, from_='INDEX')}`")
 
 
 def entry_lines(place: Path, first: int, last: int, problems: list[str]) -> Iterator[tuple[int, str]]:

@@ -10,9 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
-from shlex import join, quote
 
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
+from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.user_files import read_toml, without_secrets
 
@@ -63,9 +63,9 @@ class Scope:
 
     def fill_in(self, advice: str) -> str:
         """With the paths for a DIR that ends a command. After `--dir` it stays if no `cluster.toml` is at hand."""
-        home = next((quote(str(folder.path)) for folder in self.folders if folder.cluster), "DIR")
-        paths = join(map(str, self.given))
-        return re.sub(r"(--dir)? DIR`", lambda found: f"--dir {home}`" if found[1] else f" {paths}`", advice)
+        home = command("", dir=next((folder.path for folder in self.folders if folder.cluster), "DIR"))
+        paths = command("", *self.given)
+        return re.sub(r"(--dir)? DIR`", lambda found: f"{home}`" if found[1] else f" {paths}`", advice)
 
 
 def scope_of(paths: Iterable[Path]) -> Scope:
@@ -157,15 +157,15 @@ def start_command(place: Path) -> str:
     """The command that starts the peer with this directory."""
     place = by_its_name(place)
     if is_served(place):
-        return f"`shardkv serve {quote(str(settings_file(place.parent, place.name)))}`"
-    return f"`shardkv peer start {place.name} --dir {quote(str(place.parent))}`"
+        return f"`{command('shardkv serve', settings_file(place.parent, place.name))}`"
+    return f"`{command('shardkv peer start', place.name, dir=place.parent)}`"
 
 
 def replace_command(place: Path, name: str) -> str:
     """The words for giving the peer `name` a new disk in this directory. That deletes what was kept the last time."""
-    command = f"`shardkv peer replace {name} --dir {quote(str(place.parent))}`"
+    replace = f"`{command('shardkv peer replace', name, dir=place.parent)}`"
     kept = [one for one in (place.with_name(place.name + REPLACED), place / INSIDE) if _is_peer(one)]
-    return command + move_first(kept) + (f", then {start_command(place)}" if is_served(place) else "")
+    return replace + move_first(kept) + (f", then {start_command(place)}" if is_served(place) else "")
 
 
 def move_first(kept: Iterable[Path]) -> str:

@@ -19,11 +19,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import combinations
 from pathlib import Path
-from shlex import quote
 from typing import NamedTuple
 
 from shardkv.places import peer_name, split_name
 from shardkv.raftlog.types import ZERO, LogId
+from shardkv.shell import command
 from shardkv.tools.inspect.ask.scope import by_its_name, is_served, replace_command
 from shardkv.tools.inspect.commitment import Commitment, LogShape
 from shardkv.tools.inspect.facts import DIGEST_BYTES, Digests, Disk, Facts
@@ -132,7 +132,7 @@ class Group:
 def replacing(disk: Disk) -> str:
     """The command that gives a peer a new disk."""
     if disk.owner is not None and not disk.place.is_dir():
-        return f"`shardkv peer replace {disk.owner.name} --dir DIR`"
+        return f"`{command('shardkv peer replace', disk.owner.name, dir='DIR')}`"
     place = by_its_name(disk.place)
     return replace_command(place, place.name if split_name(place.name) or disk.owner is None else disk.owner.name)
 
@@ -333,11 +333,11 @@ def fork_between(one: Disk, other: Disk) -> Finding | None:
 
 
 def _rescue(group: Group, log: Log | None) -> str:
-    where = "DIR" if log is None else quote(str(log.disk.place))
+    diff = command("shardkv inspect diff --group", group.gid, "DIR")
+    writes = command("shardkv inspect log", "DIR" if log is None else log.disk.place)
     return (
         "Stop the group and copy its directories: acknowledged writes may be on one disk only. "
-        f"`shardkv inspect diff --group {group.gid} DIR` shows where the logs part, `shardkv inspect log {where}` the "
-        "writes, and `shardkv inspect lost DIR` the lost keys. "
+        f"`{diff}` shows where the logs part, `{writes}` the writes, and `shardkv inspect lost DIR` the lost keys. "
         "Then replace the peers whose writes you give up. The finding stays as long as a journal records the fork."
     )
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from shardkv.places import peer_name
 from shardkv.raftlog.types import LogId
 from shardkv.shard_copy import continues, first_count
+from shardkv.shell import command
 from shardkv.tools.cluster.files.claim import REMOVED, REPLACED
 from shardkv.tools.cluster.remote.unfinished import gid_in
 from shardkv.tools.common.failure import UNREACHABLE, fail
@@ -114,10 +115,8 @@ class _Search:
         self.ledger, self.limits = Ledger(), list[str]()
         disks = survey([*scope.places, *scope.aside])
         if all(disk.owner is None for disk in disks):
-            fail(
-                f"{scope.given[0]}: no directory of a peer can be read, see `shardkv inspect {scope.given[0]}`",
-                UNREACHABLE,
-            )
+            verdict = command("shardkv inspect verdict", scope.given[0])
+            fail(f"{scope.given[0]}: no directory of a peer can be read, see `{verdict}`", UNREACHABLE)
         given = [
             disk for disk in disks if disk.place not in scope.aside and disk.place.suffix not in (REPLACED, REMOVED)
         ]
@@ -152,7 +151,9 @@ class _Search:
     def _logs(self, disks: Sequence[Disk]) -> Iterator[Log]:
         for disk in disks:
             if disk.owner is None or disk.facts is None:
-                self.limits.append(f"{disk.place} cannot be read: see `shardkv inspect {disk.place}`")
+                self.limits.append(
+                    f"{disk.place} cannot be read: see `{command('shardkv inspect verdict', disk.place)}`"
+                )
             elif disk.owner.cluster != self.members.cluster:
                 self.limits.append(f"{disk.place} is of another cluster, and was not compared")
             elif disk.facts.shape is None:
@@ -265,7 +266,7 @@ class _Search:
             ):
                 self.limits.append(
                     f"the log of {one.disk.label} ends with writes that are not known to be committed, and are not "
-                    f"listed: see `shardkv inspect log {one.disk.place}`"
+                    f"listed: see `{command('shardkv inspect log', one.disk.place)}`"
                 )
         rivals = [
             one for one in branches if one.is_off and one.stretch.gid == owner.gid and self._is_member(one.stretch)

@@ -6,10 +6,10 @@ import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from shlex import quote
 
 from shardkv.places import log_file, peer_name, split_name
 from shardkv.raftlog.types import ZERO
+from shardkv.shell import command
 from shardkv.store.directory import DATA_FILE
 from shardkv.tools.inspect.ask.last_words import LastWords
 from shardkv.tools.inspect.ask.scope import by_its_name, is_folder, is_served, start_command
@@ -65,12 +65,12 @@ def _cause(problem: Problem, gone: list[str]) -> tuple[Kind, str]:
 
 
 def _advice(disk: Disk, group: Group | None, kind: str, whole: bool) -> str:
-    repair = f"`shardkv inspect repair {quote(str(disk.place))} NEW` copies what is readable."
+    repair = f"`{command('shardkv inspect repair', disk.place, 'NEW')}` copies what is readable."
     named = split_name(by_its_name(disk.place).name) is not None
     if group is None and whole and not named:
         return "No peer has a directory of this name. If it is a copy, move it elsewhere, and inspect again."
     if is_folder(disk.place / "state") and not is_folder(disk.place / "log"):
-        repair = f"`shardkv inspect scan {quote(str(disk.place))}` shows the keys that are readable."
+        repair = f"`{command('shardkv inspect scan', disk.place)}` shows the keys that are readable."
         if not disk.log_missing and (disk.owner is not None or not named):  # a folder or a kvsrv
             return f"No other disk has this data. Keep a copy. Restore a backup, or see what is left: {repair}"
     if group is None and whole:
@@ -258,7 +258,8 @@ def _learners(group: Group) -> Iterator[Finding]:
         else:
             place, first = str(log.disk.place), "Wait" if log.facts.running else "Start it"
             text = "it is a learner, and does not vote yet"
-        advice = f"{first}: it votes when it has caught up. Or give it up: `shardkv peer remove {name} --dir DIR`."
+        remove = command("shardkv peer remove", name, dir="DIR")
+        advice = f"{first}: it votes when it has caught up. Or give it up: `{remove}`."
         yield Finding("note", "learner", place, text, advice=advice)
 
 
@@ -281,7 +282,7 @@ def _open_change(group: Group, newest: Log, change: str, name: str) -> Finding:
     then = {
         "addition": "run the same `shardkv peer add` again",
         "promotion": f"start {name} too",
-        "removal": f"run `shardkv peer remove {name} --dir DIR` again",
+        "removal": f"run `{command('shardkv peer remove', name, dir='DIR')}` again",
     }[change]
     return Finding("note", "undecided", group.place, text, advice=f"{keep}Start the peers of the group, and {then}.")
 
