@@ -73,6 +73,7 @@ from shardkv.ctrler.repairs import (
     skip_versions,
     unpack_repairs,
 )
+from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.ctrler.upgrade import admit_group, in_turns
 from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.limits import MAX_PAGE_BYTES
@@ -471,7 +472,8 @@ class Controller(Records):
         old, num = state.current, change.config.num
         moves = await self._moves(old, change.config)
         stored = _StoredChange(self, state)
-        mover = Mover(change, stored, self._note_step, self._now, self._page_bytes, self._level())
+        sizes = ShardSizes(stored)
+        mover = Mover(change, stored, self._note_step, self._now, self._page_bytes, self._level(), sizes.status_of)
         is_repair = self.repairs().of(num) is not None
         if is_repair:
             moves = [move for move in moves if move.shard in change.installs]

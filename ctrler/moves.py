@@ -40,6 +40,7 @@ from shardkv.client.rest import Rest
 from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
+from shardkv.ctrler.freeze_limit import FROZEN_BYTES, FreezeLimit
 from shardkv.errors import KvError, Unavailable
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import ANOTHER_GROUP
@@ -54,6 +55,7 @@ from shardkv.replies import (
     OK_FIELDS,
     Reply,
     ShardPage,
+    ShardStatus,
     decode_reply,
     ok_fields,
     position_of,
@@ -230,7 +232,8 @@ def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
 
 
 class Mover:
-    """Moves the shards of one change."""
+    """Moves the shards of one change. `status_of(source, shard)` tells how large a shard is. Leave it out if no client
+    waits for the sources, as in a restore: then nothing limits how much is frozen."""
 
     def __init__(
         self,
@@ -240,7 +243,10 @@ class Mover:
         now: Callable[[], float],
         page_bytes: int = MAX_PAGE_BYTES,
         level: int = LEVEL,
+        status_of: Callable[[ShardGroup, int], Awaitable[ShardStatus | None]] | None = None,
     ) -> None:
+        self._status_of = status_of
+        self._limit = FreezeLimit()
         self._level = level
         self.change = change
         self.num = change.config.num
@@ -292,6 +298,24 @@ class Mover:
         if move.source is None:
             await self._install(move.target, shard, summary_without_source(self.num))
             return True
+        if self._status_of is None:
+            await self._move_frozen(move, position)
+            return True
+        self._begin_step(move.source, shard, "freeze")
+        status = await self._status_of(move.source, shard)
+        self._report_step(None, shard)
+        size, frozen = (FROZEN_BYTES, False) if status is None else (status.size, status.state == "frozen")
+        async with self._limit.reserve((move.source.gid, move.target.gid), size, at_once=frozen) as waited:
+            if waited:  # the target may have gone down meanwhile
+                position = await self._probe(move.target, shard)
+            if position is not None:
+                await self._move_frozen(move, position)
+        return True
+
+    async def _move_frozen(self, move: Move, position: bytes) -> None:
+        """Freeze the shard, copy what follows `position`, and install it."""
+        assert move.source is not None and move.target is not None
+        shard = move.shard
         summary = await self._freeze(move.source, shard, move.target.gid, move.target.addresses)
         assert summary is not None, "a source refuses a freeze only if there is no target"
         if summary.time_ms:
@@ -299,7 +323,6 @@ class Mover:
             self._frozen[shard] = clock, clock()
         while (again := await self._copy(move.source, move.target, shard, position, summary)) is not None:
             position = again
-        return True
 
     async def _take_back(self, move: Move) -> bool:
         """End the move of a cancelled change; see the head of this module."""

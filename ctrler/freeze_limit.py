@@ -1,0 +1,37 @@
+"""Limits how many bytes a change freezes at the same time.
+
+Shards that are copied together share the speed of their groups, so each stays frozen until nearly all are copied.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import trio
+
+FROZEN_BYTES = 2 << 20
+"""The most frozen bytes that one group sends or receives at a time. A larger shard moves alone."""
+
+
+class FreezeLimit:
+    """The frozen bytes of one change, by group."""
+
+    def __init__(self) -> None:
+        self._bytes: Counter[int] = Counter()
+        self._released = trio.lowlevel.ParkingLot()
+
+    @asynccontextmanager
+    async def reserve(self, gids: Sequence[int], size: int, *, at_once: bool = False) -> AsyncIterator[bool]:
+        """Wait until all these groups have room for `size` bytes, unless `at_once`. Yields whether it had to wait."""
+        waited = False
+        while not at_once and any(self._bytes[gid] and self._bytes[gid] + size > FROZEN_BYTES for gid in gids):
+            waited = True
+            await self._released.park()
+        self._bytes.update(dict.fromkeys(gids, size))
+        try:
+            yield waited
+        finally:
+            self._bytes.subtract(dict.fromkeys(gids, size))
+            self._released.unpark_all()
