@@ -154,7 +154,7 @@ def test_an_upgrade_gives_an_identity_only_to_the_group_that_holds_the_shards():
 def test_renewed_controllers_want_a_rebuild_from_all_groups_that_work_and_then_know_them():
     async def body(old, _):
         old.store.crash()
-        new = with_new_controllers(old, renewed=True, level=LEVEL - 1)  # by files from before the upgrade
+        new = with_new_controllers(old, renewed=True, level=features.IDENTITIES - 1)  # by files from before
         control, spare = new.controller_client(), start_twin(new, 3)
         for change in (control.init, control.join):
             with pytest.raises(Refused, match=r"were renewed.*`shardkv ctrl rebuild`"):

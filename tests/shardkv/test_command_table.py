@@ -12,6 +12,7 @@ from shardkv.machine.group_machine import GroupMachine
 from shardkv.protocol import COMMANDS, STEPS, Sender, Tag, decode_command, encode_command
 from shardkv.raftlog.machine import Operation
 from shardkv.replies import decode_reply, ok_fields, outcome_of
+from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.tools.inspect.read.wording import Narrator, has_written
 from tests.reference.pages import section
 from tests.shardkv.boxes import Box, install_empty
@@ -23,7 +24,7 @@ WORDS = {
     p.Expire: (p.Expire(), "expire the keys whose time is over"),
     p.Freeze: (p.Freeze(0, 2, 2, ("a:1",)), "freeze shard 0 for group 2 (change 2)"),
     p.InstallChunk: (p.InstallChunk(1, 2, b"", b""), "copy shard 1: how much has arrived? (change 2)"),
-    p.Install: (p.Install(1, 2, p.EMPTY_SUMMARY), "install shard 1 with 0 keys (change 2)"),
+    p.Install: (p.Install(1, 2, EMPTY_SUMMARY), "install shard 1 with 0 keys (change 2)"),
     p.DeleteShard: (p.DeleteShard(1, 2), "drop shard 1 unless it is served here (change 2)"),
     p.Keep: (p.Keep(0, 2), "keep shard 0 here (change 2 is cancelled)"),
     p.Revoke: (p.Revoke(0, 1), "revoke shard 0, even if it is served here (change 1)"),

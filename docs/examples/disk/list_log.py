@@ -22,8 +22,8 @@ with lmdb.open(f"{sys.argv[1]}/log", readonly=True, max_dbs=2, lib_version=0) as
     meta, entries = (env.open_db(name, create=False) for name in (b"meta", b"entries"))
     with env.begin() as txn:
         stamp = payload(b"meta", b"format", txn.get(b"format", db=meta))
-        if stamp[0] not in range(2, 8):
-            sys.exit(f"this is format {stamp[0]}, not 2 to 7")
+        if stamp[0] not in range(2, 9):
+            sys.exit(f"this is format {stamp[0]}, not 2 to 8")
         (_, base), _ = payload(b"meta", b"base", txn.get(b"base", db=meta))
         for key, record in txn.cursor(entries):
             term, index, kind, level, time_ms, data = payload(b"entries", key, record)
