@@ -37,7 +37,6 @@ from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import OK_FIELDS, Hint, Reply, decode_reply, hint_of
-from shardkv.shell import command
 
 # --- the configuration, from the controllers -------------------------------------------------------------------------
 
@@ -309,6 +308,8 @@ class Router:
 
     def why_unserved(self, shard: int) -> str:
         """For people, if `group` finds none."""
+        from shardkv.shell import command  # a call that succeeds need not load it
+
         if gid := self.owner(shard):
             return f"{UNSERVED}: group {gid} has not started, or was given up (`{command('shardkv recover', gid)}`)"
         return f"{UNSERVED}: `shardkv status` says what comes next"

@@ -11,7 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, PEER_PATTERN
-from shardkv.shell import command
 from shardkv.user_files import read_toml
 
 WORK = "upgrade.unfinished"
@@ -49,6 +48,8 @@ def is_old_settings(keys: Container[str]) -> bool:
 
 def way_on(path: Path) -> str:
     """The line about a file or a peer's directory of the first release."""
+    from shardkv.shell import command  # a call that succeeds need not load it
+
     return (
         f"{path} has the format of the first release: stop all peers, gather them in one folder as server-GROUP-PEER, "
         f"and run `{command('shardkv upgrade', dir=path.parent)}`"
