@@ -351,6 +351,8 @@ async def start_cluster(
     cluster = SimCluster(inner, controllers=ctrl_peers, replicas=replicas, shards=shards, service=True)
     for gid in range(1, groups + 1):
         cluster.group(gid)
+    if inner is not world:  # real peers ask for the controllers' leader many times a second until there is one
+        await cluster.start_group(0).wait_leader()
     for group in cluster._raft_groups():
         group.start()
     for group in cluster._raft_groups():
