@@ -67,6 +67,7 @@ from shardkv.raftlog.levels import Level
 from shardkv.raftlog.machine import NotLeader, ReplicatedStateMachine, Unknown
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import RpcClient
+from shardkv.raftlog.node import Node
 from shardkv.raftlog.types import LogId
 from shardkv.replies import OK_FIELDS, decode_reply, number_of, reason_of, versioned_of
 from shardkv.store.engine import ReadTxn
@@ -226,6 +227,9 @@ class ControllerService:
             request.read(self.group, self._tokens, request.reply, anywhere=True)
         elif method == Control.STANDING and (self._knows_store or self._is_retired(request.args[0])):
             request.read(self.group, partial(self._standing, *request.args), request.reply, anywhere=True)
+        elif method == Control.STANDING and isinstance(self.group, Node) and not self.group.is_leader():
+            # Every peer asks the followers, too. `Node.leader` would end the group's idle time for each of them.
+            request.reply(self._not_leader(self.group.core.state.leader))
         elif request.row.way is Way.CHANGE:
             self._enqueue(request)
         elif self._tasks is None or not self.group.is_leader():

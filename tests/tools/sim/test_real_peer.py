@@ -111,3 +111,16 @@ def test_a_users_machine_runs_at_the_level_of_an_earlier_release_also_for_the_fi
         assert (await OldClient(group).once(b"")).reply == b"2"
 
     simulate(body, tcp=True, limit_s=30)
+
+
+def test_the_controllers_stay_idle_while_peers_poll_them_for_tokens() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, groups=1)
+        await trio.sleep(4)
+        transports = [peer.node.transport for peer in cluster.group(0).peers.values()]
+        before = sum(transport.messages_sent for transport in transports)
+        await trio.sleep(5)
+        sent = sum(transport.messages_sent for transport in transports) - before
+        assert 0 < sent <= 5 * 4  # each second: two heartbeats, and their replies
+
+    simulate(body, tcp=True, limit_s=30)
