@@ -804,6 +804,17 @@ class Node:
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
+    def compact_to(self, index: int) -> tuple[bool, int]:
+        """See `Maintenance.compact_to`; also returns the log's last index. A leader whose log ends before `index` appends an
+        empty entry, so the snapshot can be newer than the log of any peer that is down."""
+        log = self.core.state.log
+        if self._stopping or self.failure is not None:
+            return False, log.last.index
+        if self.is_leader() and log.last.index < index:
+            self.core.propose_many([Proposal(encode_operations([]), self.time_ms())], self.clock())
+            self._ring()
+        return self.maintenance.compact_to(index), log.last.index
+
     def has(self, at: LogId) -> bool:
         """See `SnapshotHost.has`."""
         state = self.core.state

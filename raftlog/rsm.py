@@ -463,6 +463,23 @@ class Maintenance:
         self.compacting = True
         self.before_compaction(node.rsm.flushed.index, partial(self._write, index))
 
+    def compact_to(self, index: int) -> bool:
+        """Start the next step towards a snapshot that includes the entry `index`, and a log without that entry, whatever the
+        limits say. No entries are kept for peers that are behind. Returns whether the disk is in that state."""
+        node, state = self._node, self._node.core.state
+        if self._first > index:
+            return True
+        base, pin = max(index, state.log.base.index), node.snapshot_pin
+        if self.compacting or state.installing is not None or state.needs_snapshot or node.rsm.applied.index < base:
+            return False
+        if node.rsm.flushed.index < base:
+            self._flush()
+        elif pin is None or pin >= base:
+            self._kept.clear()
+            self.compacting = True
+            self.before_compaction(node.rsm.flushed.index, partial(self._write, base))
+        return False
+
     def _drop_needless(self) -> None:
         """Delete entries that no peer needs any more. Each call deletes a bounded number."""
         node, state = self._node, self._node.core.state

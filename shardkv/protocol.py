@@ -78,6 +78,7 @@ class Method(IntEnum):
     PEER_REMOVE = 79
     BACKUP_OPEN = 80
     BACKUP_PAGE = 81
+    PEER_COMPACT = 82
 
 
 CONTROL_METHODS = range(32, 64)

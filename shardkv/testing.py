@@ -27,7 +27,8 @@ In a simulated cluster, a `SimWorld` (the functions also work in a `World`):
     check_peers        check that the peers agree
     NetConditions, DiskConditions    how slow and unreliable the network and the disks are
 
-Both kinds of cluster have `leader`, `kill`, `crash_at`, `start` and `disk` (`docs/crash-points.md`). They raise:
+Both kinds of cluster have `leader`, `kill`, `crash_at`, `start`, `disk`, `snapshot` and `stored_config`
+(`docs/crash-points.md`). They raise:
 
     ClusterError       there is no such peer or point, or the cluster is not in the state that the call needs
     ProcessError       a real process did not start, or did not end

@@ -330,6 +330,8 @@ class RaftReplica(Replica):
                 call.start(tasks, answer_change, self.node, self.address_of, call)
             case Method.PEER_MEMBERS:
                 call.reply([int(Code.OK), *self.members().encode()])
+            case Method.PEER_COMPACT:
+                call.reply([int(Code.OK), *self.node.compact_to(call.args[0])])
             case Method.PEER_DISK_IDS:
                 call.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:

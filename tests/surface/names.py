@@ -34,7 +34,7 @@ CALLED = ("shardkv.ShardConfig", "shardkv.testing.SimGroup", "shardkv.tools.clus
 """Classes whose arguments are offered, although no API page shows them: other calls pass theirs on to the last two."""
 
 NAMED = {
-    "shardkv.ctrler.api.ControllerClient": "join leave move query",
+    "shardkv.ctrler.api.ControllerClient": "join leave move query request_id",
     "shardkv.raftlog.net.sim.SimHost": "name pause resume",
     "shardkv.raftlog.net.sim.SimNetwork": "isolate rejoin partition heal block unblock conditions hosts",
     "shardkv.raftlog.node.Node": "status view",
@@ -82,6 +82,9 @@ def _on_api_pages() -> Iterator[tuple[str, bool]]:
         for kind, name, hidden in re.findall(r"^\.\. (\w+):: ([\w.]+)(\(\))?", page.read_text("utf-8"), re.MULTILINE):
             if kind == "currentmodule":
                 current = name
+            elif kind == "automethod":
+                owner, _, member = name.rpartition(".")
+                assert member in NAMED[owner].split(), f"add {name} to NAMED"
             elif kind != "automodule":
                 yield name if "." in name else f"{current}.{name}", not hidden
             elif not hasattr(module := import_module(name), "__all__"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +14,20 @@ import trio
 
 from shardkv.config import shard_of
 from shardkv.errors import Refused
-from shardkv.testing import ClusterError, ProcessCluster, SimCluster, Simulation, SimWorld, World, start_cluster
+from shardkv.places import peer_directories
+from shardkv.testing import (
+    ClusterError,
+    ProcessCluster,
+    SimCluster,
+    Simulation,
+    SimWorld,
+    World,
+    inject_faults,
+    start_cluster,
+)
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 from shardkv.tools.harness.crash_points import points
+from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.points import watching
 from tests.reference import points_page
@@ -162,6 +174,80 @@ def test_the_copies_of_simulated_disks_go_with_their_cluster() -> None:
     del disk
     gc.collect()
     assert not directory.exists()
+
+
+# --- snapshots on demand -------------------------------------------------------------------------------------------------
+
+
+async def snapshots(cluster: Cluster) -> None:
+    leader = await cluster.leader(0)
+    down, other = (name for name in cluster.addresses(0) if name != leader)
+    await cluster.kill(down)
+    await cluster.snapshot(0)  # without a write since the kill
+    behind, ahead = await cluster.disk(down), await cluster.disk(other)
+    assert ahead.snapshot is not None and ahead.snapshot > behind.last
+    assert not list(ahead.entries(last=behind.last + 1))
+    async with cluster.crash_at(down, "snapshot.flip.done"):
+        await cluster.start(down)
+    async with cluster.crash_at(down, "start.redo.commit"):
+        await cluster.start(down)
+    await cluster.start(down)
+    control = cluster.controller_client()
+    await control.leave([2])
+    async with cluster.crash_at(leader, "compact.commit"):
+        await cluster.snapshot(0)
+    assert await cluster.stored_config(down) == await cluster.stored_config(leader) == await control.query()
+
+    await cluster.kill(other)
+    with pytest.raises(ClusterError, match=f"no snapshot after 0.2 s on {down}: .* majority"):
+        await cluster.snapshot(0, 0.2)
+    async with cluster.crash_at("server-1-0", "compact.begin"):
+        await cluster.snapshot(1)
+    with pytest.raises(ClusterError, match="none of its peers is running"):
+        await cluster.snapshot(1)
+    with pytest.raises(ClusterError, match="no group 3: the groups are 0, 1, 2"):
+        await cluster.snapshot(3)
+    with pytest.raises(ClusterError, match="no controller"):
+        await cluster.stored_config("server-1-0")
+
+
+@pytest.mark.slow
+def test_snapshots_on_demand_in_simulated_clusters() -> None:
+    on_both_simulators(snapshots, ctrl_peers=3)
+
+
+@pytest.mark.process
+@pytest.mark.slow
+async def test_snapshots_on_demand_with_real_processes(tmp_path: Path) -> None:
+    async with ProcessCluster(tmp_path, **LAYOUT | {"ctrl_peers": 3}) as cluster:
+        await snapshots(cluster)
+    assert not any(findings(peer_directories(tmp_path)).values())
+
+
+def test_snapshots_on_demand_lose_nothing_under_faults(shardkv_sim: Simulation) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, shards=1)
+        kv, compactions = cluster.client(), []
+
+        async def keep_compacting() -> None:
+            while True:
+                with suppress(ClusterError):
+                    await cluster.snapshot(1, 0.3)
+                await trio.sleep(0.2)
+
+        with watching(cluster.group(1), lambda peer, point: compactions.append(point == "compact.done")):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(inject_faults, cluster.group(1), 5)
+                nursery.start_soon(keep_compacting)
+                for count in range(1, 51):
+                    assert await kv.add("count", 1) == count
+                    await trio.sleep(0.1)
+                nursery.cancel_scope.cancel()
+        await settle(cluster)
+        check_peers(cluster)
+        assert sum(compactions) > 5
+
+    shardkv_sim(body)
 
 
 # --- real and simulated controllers reach the same points ----------------------------------------------------------------

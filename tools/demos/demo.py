@@ -2,7 +2,8 @@
 continues, and gets the peer back from its own disk.
 
 The scenario: 60 puts and 60 gets; `kill -9` of a controller; group 2 joins; 60 gets; group 1 leaves; a query. Each
-put has its own key, and the calls come one after another.
+put has its own key, and the calls come one after another. Before the kill, with the clocks stopped, the controllers write
+a snapshot and store one more configuration.
 
 Then the killed peer starts again. It has recovered only if all this is true:
 
@@ -38,11 +39,13 @@ import trio
 import shardkv
 from shardkv.ctrler.api import ControllerClient
 from shardkv.errors import leaves
+from shardkv.peer.admin import STATUS_S
 from shardkv.places import peer_directories
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.tools.cluster.files.settings import share_token
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
+from shardkv.tools.harness.snapshots import snapshot_processes
 from shardkv.tools.inspect.ask.reader import peer_info
 from shardkv.tools.inspect.judge.timeline import Event, events, place_crash
 from shardkv.tools.inspect.judge.verdict import findings, judge
@@ -113,6 +116,8 @@ class DemoRun:
     outcome: DemoResult
     begun: float = 0.0
     """When the test began, on the monotonic clock."""
+    uncounted_s: float = 0.0
+    uncounted_requests: int = 0
 
     async def counted(self) -> dict[str, int]:
         """How many requests each running peer has sent. This question itself is not counted."""
@@ -229,15 +234,25 @@ class Ready:
 
     async def until_now(self, at: DemoRun, lost: int) -> None:
         """Stop both clocks. `lost` is the number of requests of the killed peer, which cannot be asked any more."""
-        now, outcome = time.monotonic(), at.outcome
+        now, outcome = time.monotonic() - at.uncounted_s, at.outcome
         outcome.seconds, outcome.ready_seconds = now - at.begun, now - self.at_s
-        outcome.rpcs = await _requests(at) + lost
+        outcome.rpcs = await _requests(at) + lost - at.uncounted_requests
         outcome.ready_rpcs = outcome.rpcs - self.requests
 
 
 async def _requests(at: DemoRun) -> int:
     """All requests of the running peers and the clients so far."""
     return sum((await at.counted()).values()) + at.kv.requests_sent + at.ctl.requests_sent
+
+
+@asynccontextmanager
+async def _uncounted(at: DemoRun) -> AsyncIterator[None]:
+    """Stop the clocks and the count of requests for a step that the original test does not have."""
+    began, requests = time.monotonic(), await _requests(at)
+    yield
+    await trio.sleep(STATUS_S)  # a status may be this old
+    at.uncounted_requests += await _requests(at) - requests
+    at.uncounted_s += time.monotonic() - began
 
 
 async def spread(at: DemoRun) -> None:
@@ -279,12 +294,25 @@ async def join_and_leave(at: DemoRun) -> None:
     tell(f"group 1 has left; the query answered in {at.outcome.query_seconds * 1000:.1f} ms")
 
 
+async def _snapshot_and_change(at: DemoRun) -> None:
+    """Leave one configuration in the controllers' snapshots, and the next one only in their logs."""
+    await snapshot_processes(at.cluster, 0)
+    num = await at.ctl.move(0, 1)  # group 1 has this shard already
+    with trio.fail_after(15):  # a peer stores that an entry is committed with the next entry: that of the cleanup
+        while (await at.ctl.status())["cleaned"] < num:
+            await trio.sleep(0.01)
+    await _same_state(at)
+    at.tell(f"the controllers write a snapshot with configuration {num - 1}; configuration {num} follows in their logs")
+
+
 async def _raft_scenario(at: DemoRun) -> None:
     outcome, cluster, tell = at.outcome, at.cluster, at.tell
     victim, leader = await choose(at)
     ready = await Ready.now(at)
     await spread(at)
     tell(f"{KEYS} puts, {KEYS} gets")
+    async with _uncounted(at):
+        await _snapshot_and_change(at)
     last_count = (await peer_statuses(at.rpc, {victim: cluster.address(victim)}))[victim]["requests_sent"]
     await cluster.kill(victim)
     outcome.killed = victim

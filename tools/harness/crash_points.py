@@ -11,9 +11,11 @@ from typing import Protocol
 
 import trio
 
+from shardkv.config import ShardConfig
 from shardkv.store.failpoints import FAILPOINTS
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import USABLE_S
+from shardkv.tools.harness.snapshots import SNAPSHOT_S
 from shardkv.tools.inspect.api import Peer
 
 REACH_S = 10.0
@@ -78,6 +80,14 @@ class CrashableCluster(ABC):
         """See `disk`."""
 
     @abstractmethod
+    async def _stored_config(self, name: str) -> ShardConfig:
+        """See `stored_config`."""
+
+    @abstractmethod
+    async def _snapshot(self, gid: int, limit_s: float) -> None:
+        """See `snapshot`."""
+
+    @abstractmethod
     def _trap(self, name: str, point: str, occurrence: int) -> AbstractAsyncContextManager[Trap]:
         """Set a trap for as long as the block runs. If it has struck, its victim has ended when the block is left."""
 
@@ -90,6 +100,29 @@ class CrashableCluster(ABC):
         a simulated peer it is a copy. Raises `shardkv.disks.DiskError`."""
         self._need_peer(name)
         return await self._disk(name)
+
+    async def stored_config(self, name: str) -> ShardConfig:
+        """The configuration that one controller peer would recover from its own disk, whether it runs or is dead. No peer
+        is asked. A running peer may take two seconds to store that a change is committed.
+
+        Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read. So it does if
+        the disk is damaged, or is that of another peer.
+        """
+        if name not in (controllers := self.addresses(0)):
+            raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
+        return await self._stored_config(name)
+
+    async def snapshot(self, gid: int, limit_s: float = SNAPSHOT_S) -> None:
+        """Make each running peer of a group write a snapshot and compact its log, and wait until that is durable.
+
+        The group first commits an empty entry. So a peer that is down now has to install the snapshot after its next start.
+        Peers that are paused, or crash during the call, are left out. Raises `ClusterError` if no peer is running, or after
+        `limit_s`, for example because the group has no majority.
+        """
+        __tracebackhide__ = True
+        if not limit_s >= 0:
+            raise WrongCall(f"limit_s={limit_s!r}: it must be 0 or more")
+        await self._snapshot(gid, limit_s)
 
     @asynccontextmanager
     async def crash_at(

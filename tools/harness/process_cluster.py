@@ -13,17 +13,17 @@ import trio
 import shardkv
 from shardkv.config import ShardConfig
 from shardkv.ctrler.api import ControllerClient
-from shardkv.places import peer_name
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.settings import Manifest, share_token
 from shardkv.tools.cluster.local import END_S, USABLE_S, Layout, LocalCluster, UpReport
 from shardkv.tools.cluster.processes import PeerProcess, ProcessError
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.cluster.traps import ProcessTrap, last_point, trap_set
 from shardkv.tools.harness.crash_points import KILLED, CrashableCluster, Trap, crashed_at, down_lines
+from shardkv.tools.harness.snapshots import snapshot_processes
+from shardkv.tools.harness.stored_config import read_stored_config
 from shardkv.tools.inspect.api import Peer, open_peer
-from shardkv.tools.inspect.ask.reader import Unreadable, peer_info
 from shardkv.tools.legacy.names import layout_fields, with_old_members
 
 T = TypeVar("T")
@@ -50,18 +50,6 @@ class _ConnectsForEachCall(ControllerClient):
                 self._sent += rpc.requests_sent
 
 
-def _why_no_config(info: dict[str, Any], name: str, manifest: Manifest) -> str:
-    """Why `info` does not say which configuration the peer `name` would recover. Empty if it does."""
-    owner, config = peer_name(info["gid"], info["peer"]), info["config_committed"]
-    if (owner, info["cluster"]) != (name, manifest.cluster.hex()):
-        return f"its directory is that of {owner} of cluster {info['cluster']}"
-    if config is None or "damaged" in config:
-        return str(config["damaged"] if config else info["without_state"] or info["without_log"] or "it stores none")
-    if info["recovers"]["contradiction"]:
-        return "log/ and state/ do not fit, one may be an old copy"
-    return "a record is damaged: see `shardkv inspect verify`" if info["records_wrong"] else ""
-
-
 @LocalCluster.register  # it was one in the first release
 @with_old_members
 class ProcessCluster(CrashableCluster):
@@ -69,8 +57,9 @@ class ProcessCluster(CrashableCluster):
     with the block.
 
     Peers are named `server-GROUP-PEER`, and group 0 are the controllers. `kill`, `crash_at`, `stop`, `start`, `pause`,
-    `resume` and `disk` take the name of a peer, and `leader` the number of a group. `up(cluster.layout)` starts all peers
-    that are down. Most of these are async: without `async`, use `cluster.run(cluster.kill, "server-1-0")`.
+    `resume` and `disk` take the name of a peer, and `leader` and `snapshot` the number of a group. `up(cluster.layout)`
+    starts all peers that are down. Most of these are async: without `async`, use
+    `cluster.run(cluster.kill, "server-1-0")`.
     """
 
     def __init__(self, folder: Path, **layout: Any) -> None:
@@ -101,25 +90,14 @@ class ProcessCluster(CrashableCluster):
         """A client of the controller peers, which adds and removes groups and moves shards. It needs no closing."""
         return _ConnectsForEachCall(self._local.manifest)
 
-    async def stored_config(self, name: str) -> ShardConfig:
-        """The configuration that one controller peer would recover from its own disk, whether it runs or is dead. No peer
-        is asked. A running peer may take two seconds to store that a change is committed.
+    async def _stored_config(self, name: str) -> ShardConfig:
+        manifest = self._local.manifest
+        return await trio.to_thread.run_sync(read_stored_config, self.folder / name, manifest.cluster, manifest.shards)
 
-        Raises `ClusterError` if `name` is no controller, or its disk has no configuration that can be read. So it does if
-        the disk is damaged, or is that of another peer.
-        """
-        if name not in (controllers := self.addresses(0)):
-            raise WrongCall(f"{name!r} is no controller: the controllers are {', '.join(controllers)}")
-        try:
-            info = await trio.to_thread.run_sync(peer_info, self.folder / name)
-        except Unreadable as error:
-            raise ClusterError(error.message) from error
-        if why := _why_no_config(info, name, self._local.manifest):
-            raise ClusterError(f"{name} has no configuration that can be read: {why}")
-        config = info["config_committed"]
-        if config["num"] == 0:  # it is not stored
-            return ShardConfig.initial(self._local.manifest.shards)
-        return ShardConfig.from_json(config["json"])
+    async def _snapshot(self, gid: int, limit_s: float) -> None:
+        if gid not in (groups := self._local.manifest.groups):
+            raise WrongCall(f"there is no group {gid!r}: the groups are {', '.join(map(str, groups))}")
+        await snapshot_processes(self._local, gid, limit_s)
 
     def run(self, work: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Run `await work(*args)` in a test without `async`."""

@@ -8,20 +8,26 @@ from contextlib import asynccontextmanager
 
 import trio
 
+from shardkv.config import ShardConfig
+from shardkv.raftlog.node import Node
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.local import USABLE_S
 from shardkv.tools.harness.crash_points import KILLED, CrashableCluster, Trap
-from shardkv.tools.inspect.api import Peer
-from shardkv.tools.sim.directories import Copies
+from shardkv.tools.harness.snapshots import snapshot_group
+from shardkv.tools.harness.stored_config import read_stored_config
+from shardkv.tools.inspect.api import DiskError, Peer
+from shardkv.tools.sim.directories import Copies, cluster_id
 from shardkv.tools.sim.group import SimGroup
 from shardkv.tools.sim.points import SimTrap, kill, watching
 from shardkv.tools.sim.world import SimWorld
+from shardkv.tools.simnet.current import for_real
 
 
 class CrashableGroups(CrashableCluster):
     """The base of `SimCluster`."""
 
     _world: SimWorld
+    _shards: int
     _copies: Copies | None = None
 
     @abstractmethod
@@ -74,6 +80,26 @@ class CrashableGroups(CrashableCluster):
         return self._copies.of(
             name, [one for one in self._raft_groups() if one is group or not one._gid], running=peer in group.peers
         )
+
+    async def _stored_config(self, name: str) -> ShardConfig:
+        try:
+            disk = await self._disk(name)
+        except DiskError as error:
+            raise ClusterError(f"{name} has no configuration that can be read: {error}") from error
+        with for_real():
+            return read_stored_config(disk.directory, cluster_id(self._world), self._shards)
+
+    async def _snapshot(self, gid: int, limit_s: float) -> None:
+        group = self._group(gid)
+
+        def running() -> dict[str, Node]:
+            return {alive.host.name: alive.node for _, alive in sorted(group.peers.items()) if not alive.host.paused}
+
+        async def compact(name: str, index: int) -> tuple[bool, int]:
+            node = running().get(name)
+            return (False, 0) if node is None else node.compact_to(index)
+
+        await snapshot_group(gid, lambda: list(running()), compact, limit_s)
 
     @asynccontextmanager
     async def _trap(self, name: str, point: str, occurrence: int) -> AsyncIterator[Trap]:

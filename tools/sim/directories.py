@@ -20,7 +20,13 @@ from shardkv.store.stamp import KEY as STAMP_KEY
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.api import DiskError, Entry, Peer, State, open_peer
 from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet.current import for_real
+
+
+def cluster_id(world: SimWorld) -> bytes:
+    """The id of the cluster in the directories that are written from this world."""
+    return world.rng("cluster id").randbytes(16)
 
 
 def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
@@ -29,12 +35,11 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
     made = set()
     for group in groups:
         world = group._world
-        cluster_id = world.rng("cluster id").randbytes(16)
         for peer, name in group.names.items():
             for kind in ("log", "state"):
                 if (disk := world._disks.get((name, kind))) is not None:
                     stamp = Stamp(
-                        kind, cluster_id, group._gid, peer, group._incarnations[peer], version=format_of(LEVEL)
+                        kind, cluster_id(world), group._gid, peer, group._incarnations[peer], version=format_of(LEVEL)
                     )
                     LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_fill, disk))
                     made.add(folder / name)

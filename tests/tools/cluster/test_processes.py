@@ -59,8 +59,8 @@ async def test_raft_peer_down_5d(tmp_path: Path, peers: int, store: str, down: s
     )
     assert outcome.passed, (outcome.error, outcome.findings)
     assert outcome.recovered and outcome.ops == 120
-    assert outcome.recovered_config == 1  # its own: the others have 3 when it comes back
-    assert store == "kvsrv" or outcome.snapshot_index + outcome.replayed_entries > 0
+    assert outcome.recovered_config == (1 if store == "kvsrv" else 2)  # its own: the others are two further
+    assert store == "kvsrv" or outcome.snapshot_index > 0
     write_page(tmp_path / "run.html", tmp_path / "c", told)
     html = (tmp_path / "run.html").read_text(encoding="utf-8")
     kills = [clock(time_ms) for time_ms, line in told if line.startswith("kill -9")]

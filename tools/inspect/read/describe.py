@@ -111,7 +111,8 @@ def describe(entry: Entry, style: Style, narrator: Narrator) -> Row:
         match entry.kind:
             case EntryKind.COMMAND:
                 row["operations"] = [describe_operation(one, style, narrator) for one in decoded(entry)]
-                return row
+                if row["operations"]:
+                    return row
             case EntryKind.NOOP:
                 row["leader"], row["boot"] = leader_in(entry)
             case EntryKind.MEMBERSHIP:

@@ -92,7 +92,8 @@ class Narrator:
                 learners = f", {named('learner', (one.id for one in members.learners))}" if members.learners else ""
                 change = f"{text}; now " if self._members and (text := self._members(entry)) else ""
                 return [f"membership: {change}{named('voter', members.voting)}{learners}, level {entry.level}"]
-            return [self.encoded(operation.command) for operation in decode_operations(entry.data)]
+            lines = [self.encoded(operation.command) for operation in decode_operations(entry.data)]
+            return lines or ["empty entry: a snapshot was requested"]
         except CodecError:
             return [f"{entry.kind.name.lower()} that cannot be decoded, {counted(len(entry.data), 'byte')}"]
 

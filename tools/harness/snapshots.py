@@ -1,0 +1,62 @@
+"""Makes the peers of a group write a snapshot and compact their logs now, for tests and the demo."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from shardkv.codes import Code
+from shardkv.protocol import Method
+from shardkv.raftlog.net.base import CallFailed
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.local import LocalCluster
+from shardkv.tools.cluster.remote.peer_calls import network
+
+SNAPSHOT_S = 30.0
+POLL_S = 0.01
+
+Compact = Callable[[str, int], Awaitable[tuple[bool, int]]]
+"""Calls `Node.compact_to` on the peer with this name."""
+
+
+async def snapshot_group(gid: int, running: Callable[[], list[str]], compact: Compact, limit_s: float) -> None:
+    """See `CrashableCluster.snapshot`. `running` names the group's peers that are neither down nor paused."""
+    __tracebackhide__ = True
+    if not (waiting := running()):
+        raise ClusterError(f"group {gid} cannot write a snapshot: none of its peers is running")
+    index = 0  # which only asks for the end of the log
+    with trio.move_on_after(limit_s):
+        while True:
+            answers = {name: await compact(name, index) for name in running()}
+            if late := [name for name, (done, _) in answers.items() if not done]:
+                waiting = late
+            elif index or not answers:
+                return await trio.lowlevel.checkpoint()
+            else:
+                index = 1 + max(last for _, last in answers.values())
+            await trio.sleep(POLL_S)
+    raise ClusterError(
+        f"no snapshot after {limit_s:g} s on {', '.join(waiting)}: each running peer must reach a leader of group {gid}, "
+        "and a leader needs a majority"
+    )
+
+
+async def snapshot_processes(cluster: LocalCluster, gid: int, limit_s: float = SNAPSHOT_S) -> None:
+    """`snapshot_group` for real processes."""
+    __tracebackhide__ = True
+
+    def running() -> list[str]:
+        return [name for name in cluster.running(gid) if not cluster.process(name).is_paused()]
+
+    async def compact(name: str, index: int) -> tuple[bool, int]:
+        try:
+            reply = await rpc.call(cluster.address(name), Method.PEER_COMPACT, [index])
+        except CallFailed:  # it is starting, or has just crashed
+            return False, 0
+        if reply[0] != Code.OK:
+            raise ClusterError(f"{name} cannot write a snapshot: it has no Raft log")
+        return reply[1], reply[2]
+
+    async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
+        await snapshot_group(gid, running, compact, limit_s)
