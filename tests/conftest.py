@@ -8,16 +8,23 @@ import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
+import trio
 
 from shardkv.compiled import libraries
 from shardkv.tools.cluster.files.settings import share_token
+from shardkv.tools.cluster.local import Layout
 from shardkv.tools.cluster.processes import PORTS_VARIABLE
 from tests.failed_requests import no_peer_logs_a_failed_request, no_request_fails  # noqa: F401  # fixtures
 from tests.garbage import without_collections
 from tests.no_skips import NoSkips
 from tests.tidy_rules import LINKED
+from tests.tools.installed import made_once
+
+if TYPE_CHECKING:
+    from tests.support.used_cluster import UsedCluster
 
 pytest.register_assert_rewrite("tests.support")
 share_token()
@@ -81,6 +88,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     processor. Nobody can replace the methods of compiled classes."""
     seen = set()
     for item in items:
+        if "used_disks" in getattr(item, "fixturenames", ()):
+            item.add_marker(pytest.mark.process)
         if item.nodeid.startswith(VIRTUAL) and not any(map(item.get_closest_marker, ("process", "system"))):
             item.add_marker(pytest.mark.virtual)
         if item.get_closest_marker("mostly_slow"):
@@ -136,6 +145,23 @@ def each_module_has_one_name() -> Iterator[None]:
     """No test loads a module by its folder's name, beside `shardkv.store` and the like."""
     yield
     assert not {name.partition(".")[0] for name in sys.modules} & set(LINKED)
+
+
+@pytest.fixture
+def used_disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UsedCluster]:
+    """A stopped copy of a cluster that has been in use: see `tests.support.used_cluster`. The test may start it."""
+    from tests.support.used_cluster import build, copy_of
+
+    with copy_of(made_once(tmp_path_factory, "used-cluster", build), tmp_path_factory.mktemp("used") / "c") as copy:
+        yield copy
+
+
+@pytest.fixture
+def used_cluster(used_disks: UsedCluster) -> UsedCluster:
+    """The same copy, running."""
+    report = trio.run(used_disks.local.up, Layout())
+    assert not report.troubles
+    return used_disks
 
 
 @pytest.fixture
