@@ -1,4 +1,4 @@
-"""`python -m tests.crashes`: crash the controllers at every moment of a join, a leave and a cancelled change."""
+"""`python -m tests.crashes`: crash the controllers at every moment of a join, a leave, a cancelled change and a snapshot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import click
 from tests.crashes.bugs import BUGS
 from tests.mutants.planting import plant
 
-CHANGES = ("join", "leave", "cancel")
+CHANGES = ("join", "leave", "cancel", "snapshot")
 VICTIMS = ("leader", "follower", "all")
 
 

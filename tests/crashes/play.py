@@ -23,7 +23,7 @@ from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.network import SimNetwork
-from shardkv.tools.sim.points import kill, watching
+from shardkv.tools.sim.points import kill_all, watching
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, sub_rng
 from shardkv.tools.simnet.virtual_time import run_virtual
@@ -94,20 +94,12 @@ class Play:
             if source in ours or target in ours:
                 self.reach(f"a {kind} from {source} to {target}")
 
-        def at_point(peer: int, point: str) -> None:
-            if point == "move.install.begin" and self.change == "cancel" and not self.installing.is_set():
-                net.isolate("server-1-0", ours)
-                self.installing.set()
-            if point.startswith("move."):
-                self.moving.set()
-            self.reach(f"{self.controllers.names[peer]} at {point}")
-
         net.on_event = arrives
-        with watching(self.controllers, at_point):
+        with watching(self.controllers, self.at_point):
             async with trio.open_nursery() as nursery:
                 for task in (self.keep_writing, self.cancel, self.restart):
                     nursery.start_soon(task)
-                self.told = await self.ask(PATIENCE_S)
+                await self.act()
                 await self.until(self.is_over, "the change or its cleanup does not end")
                 with trio.move_on_after(LATE_S):
                     await self.world._until(lambda: self.is_over() and not self.misplaced(self.in_force()), 0.005)
@@ -117,21 +109,32 @@ class Play:
         self.controllers.start()  # the last moments may have come after the last look
         await self.until(self.is_over, "the controllers do not come back")
 
+    async def act(self) -> None:
+        self.told = await self.ask(PATIENCE_S)
+
+    def at_point(self, peer: int, point: str) -> None:
+        if point == "move.install.begin" and self.change == "cancel" and not self.installing.is_set():
+            self.world.net.isolate("server-1-0", self.controllers.names.values())
+            self.installing.set()
+        if point.startswith("move."):
+            self.moving.set()
+        self.reach(f"{self.controllers.names[peer]} at {point}")
+
     def reach(self, moment: str) -> None:
         if self.crashed.is_set():
             return
         self.moments.append(moment)
         if (which := self.choose(self.moments)) is not None:
             self.crashed.set()
-            for peer in self.victims(which, moment):
-                kill(self.controllers, peer, f"it was killed at {moment}")
+            kill_all(self.controllers, self.victims(which, moment), f"it was killed at {moment}")
 
     def victims(self, which: str, moment: str) -> list[int]:
         """Of the followers, the one that has a part in the moment."""
         need(self.controllers.leaders() == [self.leader], "the leader has changed without a crash")
         names = self.controllers.names
-        followers = sorted(set(names) - {self.leader}, key=lambda peer: (names[peer] not in moment, peer))
-        return {"leader": [self.leader], "follower": followers[:1], "all": list(names)}[which]
+        up = {peer for peer in names if peer in self.controllers.peers or names[peer] == self.world._starting}
+        followers = sorted(up - {self.leader}, key=lambda peer: (names[peer] not in moment, peer))
+        return {"leader": [self.leader], "follower": followers[:1], "all": sorted(up)}[which]
 
     async def restart(self) -> None:
         await self.crashed.wait()
@@ -270,6 +273,28 @@ class Play:
             )
 
 
+class Restart(Play):
+    """A controller crashes in the installation of a snapshot, and misses a leave. Then the moments begin: the other two
+    compact their logs, and it starts, finishes that installation, and installs the new snapshot."""
+
+    async def change_with_crash(self) -> None:
+        self.behind = min(set(self.controllers.names) - {self.leader})
+        name = self.controllers.names[self.behind]
+        await self.cluster.kill(name)
+        await self.cluster.snapshot(0)
+        async with self.cluster.crash_at(name, "snapshot.flip.done"):
+            await self.cluster.start(name)
+        self.told = await self.ask(END_S)
+        leader = self.controllers.peers[self.leader].node
+        await self.until(lambda: leader.snapshot_pin is None, "the leader does not give up the first snapshot")
+        await super().change_with_crash()
+
+    async def act(self) -> None:
+        await self.cluster.snapshot(0)
+        await settle(self.controllers)
+        await trio.sleep(0.02)  # the replaced state is deleted afterwards
+
+
 def play(
     change: str,
     shards: int,
@@ -286,7 +311,7 @@ def play(
             with trio.fail_after(10 * END_S):
                 async with trio.open_nursery() as nursery:
                     world = SimWorld(seed, nursery, SimNetwork(sub_rng(seed, "net")), DiskConditions())
-                    result = await Play(world, change, shards, choose).run()
+                    result = await (Restart if change == "snapshot" else Play)(world, change, shards, choose).run()
                     nursery.cancel_scope.cancel()
         except Exception as error:  # noqa: BLE001  # tidy: a peer's own error is a finding, too
             first = leaves(error)[0]

@@ -6,8 +6,11 @@ import sys
 
 import pytest
 
+from shardkv.testing import Simulation
+from shardkv.tools.harness.crash_points import points
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
+from tests.crashes.play import Restart
 from tests.support.pages import ROOT
 
 
@@ -32,9 +35,21 @@ def test_a_leave_survives_a_crash_at_every_moment() -> None:
 
 
 @pytest.mark.slow
+def test_a_compaction_a_start_and_an_installation_survive_a_crash_at_every_moment() -> None:
+    assert re.search(r"^(\d+) of \1 crashes played, 0 failed$", crashes("--change", "snapshot"), re.MULTILINE)
+
+
+def test_those_moments_have_each_point_that_a_healthy_disk_can_reach(shardkv_sim: Simulation) -> None:
+    played = shardkv_sim(lambda world: Restart(world, "snapshot", 4, lambda moments: None).run())
+    reached = {moment.rpartition(" at ")[2] for moment in played.moments}
+    wanted = {point for point in points() if point.startswith(("compact.", "snapshot.", "start."))}
+    assert {point.rpartition(".")[0] for point in wanted - reached} == {"snapshot.drop", "start.repair"}
+
+
+@pytest.mark.slow
 def test_the_pages_have_the_counts_and_a_sample_of_each_change_passes() -> None:
     counts = counted(crashes("--every", "100"))
-    assert list(counts) == ["join", "leave", "cancel"]
+    assert list(counts) == ["join", "leave", "cancel", "snapshot"]
     rows = "".join(f"| {change} | {one} | {two} | {3 * (one + two)} |\n" for change, (one, two) in counts.items())
     assert rows in (ROOT / "docs" / "crash-points.md").read_text(), f"docs/crash-points.md must have:\n{rows}"
     total = f"{3 * sum(map(sum, counts.values())):,} crashes"

@@ -27,6 +27,7 @@ from shardkv.testing import (
 )
 from shardkv.tools.cluster.remote.peer_calls import failpoints, network
 from shardkv.tools.harness.crash_points import points
+from shardkv.tools.inspect.ask.reader import log_lines
 from shardkv.tools.inspect.judge.verdict import findings
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.points import watching
@@ -222,6 +223,18 @@ async def test_snapshots_on_demand_with_real_processes(tmp_path: Path) -> None:
     async with ProcessCluster(tmp_path, **LAYOUT | {"ctrl_peers": 3}) as cluster:
         await snapshots(cluster)
     assert not any(findings(peer_directories(tmp_path)).values())
+
+
+def test_inspect_explains_the_empty_entry() -> None:
+    async def body(world: SimWorld) -> Any:
+        cluster = await start_cluster(world, **LAYOUT)
+        async with cluster.crash_at(ONLY, "compact.begin"):
+            await cluster.snapshot(0)
+        return await cluster.disk(ONLY)
+
+    disk = Simulation(1, 60)(body)
+    assert "a snapshot was requested" in "".join(block["text"] for block in log_lines(disk.directory))
+    assert [entry.kind for entry in disk.entries(3) if not entry.operations] == ["command"]
 
 
 def test_snapshots_on_demand_lose_nothing_under_faults(shardkv_sim: Simulation) -> None:

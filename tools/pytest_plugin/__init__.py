@@ -30,6 +30,7 @@ from shardkv.tools.pytest_plugin.options import add_options, options_of, seeds_o
 pytest_plugins = (
     "shardkv.tools.pytest_plugin.network",  # tests that run in the fixture `world`
     "shardkv.tools.pytest_plugin.shrink",  # `--shrink`
+    "shardkv.tools.pytest_plugin.cluster_sweep",  # `sim_cluster_sweep`
     "shardkv.tools.pytest_plugin.sweep",  # `sim_sweep`; it comes after the next one, and before `--shrink`
     "shardkv.tools.pytest_plugin.elsewhere",  # `--sim-executor`
 )
@@ -62,6 +63,10 @@ def pytest_load_initial_conftests(early_config: pytest.Config, args: list[str]) 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the markers."""
+    config.addinivalue_line(
+        "markers",
+        "sim_cluster_sweep(*peers_or_groups, points='*', most=100): run a test again for each crash of its simulated cluster",
+    )
     config.addinivalue_line(
         "markers", "sim_limit(seconds): how many virtual seconds a simulated test may take; --sim-limit overrides it"
     )

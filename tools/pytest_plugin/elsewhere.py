@@ -75,6 +75,8 @@ def _options(config: pytest.Config) -> list[str]:
     found = [f"{second_name('--sim-seeds')}={seeds[0]}-{seeds[-1]}"]
     if (limit := given(config, "--sim-limit")) is not None:
         found += [f"{second_name('--sim-limit')}={limit:g}"]
+    if (crash := given(config, "--sim-crash")) is not None:
+        found += [f"{second_name('--sim-crash')}={crash}"]
     if (points := given(config, "--sim-points")) is not None:
         found += [f"{second_name('--sim-points')}={points}"]
     if given(config, "--sim-strict"):

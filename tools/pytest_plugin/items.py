@@ -15,6 +15,7 @@ from shardkv.tools.pytest_plugin.options import LIMIT_S, given, spelled
 if TYPE_CHECKING:
     import pytest
 
+    from shardkv.tools.sim.point_sweep import Run
     from shardkv.tools.simnet import World
     from shardkv.tools.simnet.faults import Plan
     from shardkv.tools.simnet.sweep import Play
@@ -48,6 +49,8 @@ class State:
     """The faults and the limit with which it is to be played, instead of its own."""
     play: Play | None = None
     """Where it is to crash, if it has the marker `sim_sweep`."""
+    cluster_run: Run | None = None
+    """Where its cluster is to crash, if it has the marker `sim_cluster_sweep`."""
     verdict: Verdict | None = None
     reported: bool = True
     """False in the plays of a sweep but the last."""
@@ -123,6 +126,10 @@ def command_words(item: pytest.Item, seed: int, points: str = "") -> list[str]:
     if given(config, "--sim-strict"):
         words.append(spelled(config, "--sim-strict"))
     if (play := state_of(item).play) is not None and (points := points or str(play) or given(config, "--sim-points")):
+        words += [spelled(config, "--sim-points"), points]
+    elif (run := state_of(item).cluster_run) is not None and run.crash is not None:
+        words += [spelled(config, "--sim-crash"), str(run.crash)]
+    elif run is not None and points:
         words += [spelled(config, "--sim-points"), points]
     return [*words, *legacy_options("-p")]
 

@@ -126,7 +126,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
     """Forget the world of a test when all is over: it takes memory."""
     yield
     if (state := state_if_any(item)) is not None:
-        state.world = state.play = None
+        state.world = state.play = state.cluster_run = None
 
 
 def _write_events(file: Path, test: str, world: World, events: list[Event]) -> None:

@@ -49,6 +49,13 @@ def crash_points(text: str) -> str:
     return text
 
 
+def cluster_crash(text: str) -> str:
+    """Check the text of a `shardkv.tools.sim.point_sweep.Crash`."""
+    if not re.fullmatch("server-[0-9]+-[0-9]+:[a-z.]+:[1-9][0-9]{0,8}(:group)?", text):
+        raise ArgumentTypeError(f"{text!r} is not PEER:POINT:OCCURRENCE[:group], like server-0-1:move.freeze.done:2")
+    return text
+
+
 OPTIONS: dict[str, dict[str, Any]] = {
     "--sim-seed": {"type": int, "metavar": "N", "help": "run simulated tests with this seed only"},
     "--sim-seeds": {
@@ -71,6 +78,11 @@ OPTIONS: dict[str, dict[str, Any]] = {
         "type": crash_points,
         "metavar": "all|none|POINT",
         "help": "where tests with the marker sim_sweep crash: at all points however many, at none, or at one, like 17:lost",
+    },
+    "--sim-crash": {
+        "type": cluster_crash,
+        "metavar": "PEER:POINT:OCCURRENCE[:group]",
+        "help": "run tests with the marker sim_cluster_sweep with only this crash, like server-0-1:move.freeze.done:2",
     },
     "--sim-twice": {
         "action": "store_true",

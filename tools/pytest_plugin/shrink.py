@@ -69,7 +69,7 @@ def _shrunk(
         return reports
     if state.verdict is not None and state.verdict.problem:
         return reports
-    if state.play is not None and state.play.cuts:
+    if (state.play is not None and state.play.cuts) or (state.cluster_run is not None and state.cluster_run.crash):
         text = "A failure at a crash point is not shrunk: in a smaller world its number would mean another point."
         next(report for report in reports if report.failed).sections.append(("shrunk", text))
         return reports

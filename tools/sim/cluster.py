@@ -336,6 +336,10 @@ class SimCluster(CrashableGroups):
         return (await controller.current())[0]
 
 
+ON_READY: list[Callable[[SimCluster], None]] = []
+"""Called with each cluster that `start_cluster` returns. This is how a sweep finds the cluster of a test."""
+
+
 async def start_cluster(
     world: SimWorld | World, *, ctrl_peers: int = 3, groups: int = 2, replicas: int = 3, shards: int = NSHARDS
 ) -> SimCluster:
@@ -358,4 +362,6 @@ async def start_cluster(
     for group in cluster._raft_groups():
         await group.wait_leader()
     await cluster.controller_client().init({gid: cluster._servers(gid) for gid in cluster._groups})
+    for tell in ON_READY:
+        tell(cluster)
     return cluster

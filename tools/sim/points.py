@@ -3,7 +3,7 @@ which of them has reached one."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 import trio
@@ -19,10 +19,19 @@ from shardkv.tools.simnet.tasks import runs_below
 @contextmanager
 def watching(group: SimGroup, seen: Callable[[int, str], None]) -> Iterator[None]:
     """While the block runs, call `seen(peer, point)` whenever a peer of the group is at a point. It may `kill` peers."""
+    with watching_all(lambda: [group], lambda _, peer, point: seen(peer, point)):
+        yield
+
+
+@contextmanager
+def watching_all(groups: Callable[[], list[SimGroup]], seen: Callable[[SimGroup, int, str], None]) -> Iterator[None]:
+    """As `watching`, for the groups that exist at each moment."""
 
     def observe(point: Failpoint, by: object) -> None:
-        if (peer := _who(group, by)) is not None:
-            seen(peer, point.name)
+        for group in groups():
+            if (peer := _who(group, by)) is not None:
+                seen(group, peer, point.name)
+                return
 
     OBSERVERS.append(observe)
     try:
@@ -56,6 +65,12 @@ def kill(group: SimGroup, peer: int, why: str) -> None:
     if world._starting == name:
         raise StartEnded
     group.crash(peer)
+
+
+def kill_all(group: SimGroup, peers: Iterable[int], why: str) -> None:
+    """`kill` several peers in the same instant. One that is starting comes last, because its `kill` does not return."""
+    for peer in sorted(peers, key=lambda peer: group.names[peer] == group._world._starting):
+        kill(group, peer, why)
 
 
 class SimTrap:

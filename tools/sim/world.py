@@ -69,6 +69,7 @@ class SimWorld:
         self._boots: dict[str, int] = {}
         self._starting: str | None = None
         """The peer whose start is running now."""
+        self._after_start: list[Callable[[], None]] = []
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""
         nursery.start_soon(self.net.pump)
@@ -140,6 +141,15 @@ class SimWorld:
             self.net.crash(name)
         finally:
             self._starting = before
+        while self._after_start:
+            self._after_start.pop()()
+
+    def _after_crash(self, act: Callable[[], None]) -> None:
+        """Call `act` in this virtual instant, as soon as the code of a peer that crashes now is off the stack."""
+        if self._starting is None:
+            self.net.later(0.0, act)
+        else:
+            self._after_start.append(act)
 
     def _down_lines(self) -> list[str]:
         """How the report of a failed test begins."""

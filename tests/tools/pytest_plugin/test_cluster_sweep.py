@@ -1,0 +1,139 @@
+"""The marker `sim_cluster_sweep`, from an installed package, and the sweep behind it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Awaitable, Callable
+from itertools import count
+from pathlib import Path
+
+import pytest
+import trio
+
+from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster
+from shardkv.tools.sim.point_sweep import PointSweep, Run
+from shardkv.tools.simnet.sweep import Ending
+from tests.tools.installed import Install
+
+
+def swept(sweep: PointSweep, body: Callable[[SimCluster], Awaitable[None]]) -> dict[str, list[int]]:
+    """How often each peer of group 1 has started, by the crash of the run."""
+    starts = {}
+
+    async def main(world: SimWorld) -> list[int]:
+        cluster = await start_cluster(world, ctrl_peers=1, groups=1, shards=1)
+        await body(cluster)
+        return [cluster.group(1).peers[peer].node.status().boot for peer in range(3)]
+
+    def test(run: Run) -> Ending:
+        with run.watching():
+            starts[str(run.crash)] = Simulation(1, 60)(main)
+        return Ending()
+
+    sweep.run(test)
+    return starts
+
+
+async def restart_twice(cluster: SimCluster) -> None:
+    for _ in range(2):
+        cluster.group(1).crash(2)
+        cluster.group(1).start(2)
+
+
+async def write(cluster: SimCluster) -> None:
+    assert await cluster.client().add("count", 1) == 1
+    await settle(cluster)
+
+
+def test_a_peer_or_its_group_crashes_at_each_occurrence_and_is_back_before_the_test_goes_on() -> None:
+    sweep = PointSweep(["server-1-2", "server-1-*", 1], ["start.done"])
+    assert swept(sweep, restart_twice) == {
+        "None": [1, 1, 3],
+        "server-1-2:start.done:1": [1, 1, 4],
+        "server-1-2:start.done:1:group": [2, 2, 4],
+        "server-1-2:start.done:2": [1, 1, 4],
+        "server-1-2:start.done:2:group": [2, 2, 4],
+    }
+    assert sweep.summary().startswith("4 of 4 crashes") and "limited to the points start.done" in sweep.summary()
+
+
+def test_a_sample_has_each_point_and_is_called_a_sample() -> None:
+    sweep = PointSweep([1], ["*"], most=4)
+    _, *crashes = swept(sweep, write)
+    assert sorted(crash.split(":")[1] for crash in crashes) == ["reply", "save.begin", "save.commit", "save.done"]
+    assert re.fullmatch(r"4 of \d\d crashes of group 1, .*; a sample of 4", sweep.summary())
+
+
+@pytest.mark.parametrize(
+    ("sweep", "problem"),
+    [
+        (PointSweep([1, "server-1-9"], ["*"]), "No point is reached by server-1-9"),
+        (PointSweep([1, 2], ["*"]), "No point is reached by group 2"),
+        (PointSweep([1], ["reply", "compact.*"]), "No point compact.* is reached by group 1, only reply, save.begin"),
+    ],
+)
+def test_an_argument_that_selects_nothing_fails_the_sweep(sweep: PointSweep, problem: str) -> None:
+    assert list(swept(sweep, write)) == ["None"]
+    assert sweep.problem.startswith(problem) and sweep.summary() == "no crash was tried"
+
+
+def test_a_run_that_differs_before_its_crash_does_not_count() -> None:
+    runs, sweep = count(1), PointSweep([1], ["reply"])
+
+    async def body(cluster: SimCluster) -> None:
+        await trio.sleep(next(runs) / 100)
+        await write(cluster)
+
+    swept(sweep, body)
+    assert "not deterministic" in sweep.problem and sweep.summary() == "no crash was tried"
+
+
+TESTS = """
+import pytest
+from shardkv import Maybe
+from shardkv.testing import start_cluster
+
+sweep = pytest.mark.sim_cluster_sweep
+
+@sweep(1, points="reply")
+@pytest.mark.parametrize("deadline_s", [0.05, 30], ids=["hasty", "patient"])
+async def test_add(world, deadline_s):
+    kv = (await start_cluster(world, ctrl_peers=1, groups=1, shards=1)).client()
+    try:
+        count = await kv.add("count", 1, deadline_s=deadline_s)
+    except Maybe:
+        count = await kv.add("count", 1)
+    assert count == 1
+
+@sweep
+async def test_no_cluster(world): ...
+
+@sweep
+def test_no_world(): ...
+
+@sweep(point="reply")
+async def test_typo(world): ...
+
+@sweep
+@pytest.mark.sim_sweep
+async def test_both(world): ...
+"""
+
+
+@pytest.mark.slow
+def test_the_marker_finds_a_blind_retry_and_its_command_reproduces_it(installed: Install, tmp_path: Path) -> None:
+    def pytest_says(*words: str) -> str:
+        return installed.run(installed.python, "-m", "pytest", *words, cwd=tmp_path).stdout
+
+    (tmp_path / "test_mine.py").write_text(TESTS)
+    said = pytest_says("--strict-markers")
+    assert "5 failed, 1 passed" in said, said
+    assert re.search(r"test_add\[patient\]: (\d+) of \1 crashes of group 1", said), said
+    for problem in ("starts no simulated cluster", "needs the fixture", "Write the marker like", "cannot be combined"):
+        assert problem in said
+    words = shlex.split(re.findall(r"pytest (.* --sim-crash \S+:group)\n", said)[0])
+    said = pytest_says(*words)
+    assert "assert 2 == 1" in said and "the sweep: the whole group crashes" in said and "1 failed" in said, said
+    said = pytest_says(*words[:-1], "server-1-0:reply:9")
+    assert "There is no crash server-1-0:reply:9" in said and "1 failed" in said, said

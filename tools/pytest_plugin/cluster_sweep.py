@@ -1,0 +1,124 @@
+"""The marker `sim_cluster_sweep`: a test runs again for each crash of its cluster (`shardkv.tools.sim.point_sweep`).
+
+As with `sim_sweep`, those runs are not reported. pytest then runs the test as usual, with the first crash that failed if
+there is one. The hooks of `shardkv.tools.pytest_plugin.sweep` report the verdict.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from shardkv.tools.pytest_plugin.items import Verdict, command, state_if_any, state_of, uses
+from shardkv.tools.pytest_plugin.options import given, spelled
+from shardkv.tools.pytest_plugin.replay import replay
+
+if TYPE_CHECKING:
+    from shardkv.tools.sim.point_sweep import PointSweep, Run
+    from shardkv.tools.simnet.sweep import Ending
+
+NOT_TRIED = "no crash was tried"
+USAGE = (
+    'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100). It takes names of peers and '
+    "numbers of groups; `points` is a name or a list of names, and `most` is None or at least 1."
+)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> None:
+    """Run the sweep, and prepare the last run."""
+    marker = item.get_closest_marker("sim_cluster_sweep")
+    if marker is None or item.config.getoption("setuponly", False):
+        return
+    from shardkv.tools.sim.point_sweep import Crash, Run
+
+    state = state_of(item)
+    if not (uses(item, "world") or uses(item, "shardkv_sim")):
+        problem = "sim_cluster_sweep needs the fixture `world` or `shardkv_sim`. For real processes, use `crash_at`."
+        state.verdict = Verdict(NOT_TRIED, problem)
+    elif item.get_closest_marker("sim_sweep") is not None:
+        state.verdict = Verdict(NOT_TRIED, "sim_sweep and sim_cluster_sweep cannot be combined: write two tests.")
+    elif (sweep := _sweep_of(marker)) is None:
+        state.verdict = Verdict(NOT_TRIED, USAGE)
+    elif (crash := given(item.config, "--sim-crash")) is not None:
+        state.cluster_run, state.verdict = Run(Crash.parse(crash)), Verdict(f"only {crash} was tried, as asked for")
+    elif given(item.config, "--sim-points") not in (None, "all"):
+        state.cluster_run, state.verdict = Run(), Verdict(f"{NOT_TRIED}, as asked for")
+    else:
+        state.verdict = None  # of an earlier run of this item
+        state.verdict = _swept(item, sweep)
+
+
+def _sweep_of(marker: Any) -> PointSweep | None:
+    """None if the marker has wrong arguments."""
+    from shardkv.tools.sim.point_sweep import MOST_CRASHES, PointSweep
+
+    points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", MOST_CRASHES)
+    points = points if isinstance(points, list | tuple) and points else [points]
+    is_right = (
+        marker.kwargs.keys() <= {"points", "most"}
+        and all(type(target) in (str, int) for target in marker.args)
+        and all(isinstance(point, str) for point in points)
+        and (most is None or (type(most) is int and most > 0))
+    )
+    return PointSweep(marker.args or ["server-*"], points, most) if is_right else None
+
+
+def _swept(item: pytest.Item, sweep: PointSweep) -> Verdict:
+    from shardkv.tools.sim.point_sweep import Run
+
+    state = state_of(item)
+    reports: dict[Run, pytest.TestReport] = {}
+
+    def test(run: Run) -> Ending:
+        state.cluster_run = run
+        ending, report = replay(item)
+        if report is not None:
+            reports[run] = report
+        return ending
+
+    if given(item.config, "--sim-points") == "all":
+        sweep.most = sweep.most_failures = None
+    sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
+    sweep.run(test)
+    verdict = Verdict(sweep.summary(), sweep.problem, _failure_lines(item, sweep))
+    state.cluster_run = Run()
+    if sweep.failures and not sweep.problem:  # an expected failure must not hide an unexpected one
+        state.cluster_run = min((run for run, _ in sweep.failures), key=lambda run: not reports[run].failed)
+        verdict.fails_in = str(reports[state.cluster_run].when)
+    elif sweep.first.error or sweep.first.skipped:
+        verdict.fails_in = str(next(iter(reports.values())).when)
+    if sweep.is_sample:
+        verdict.summary += f"; for all: {spelled(item.config, '--sim-points')} all"
+    return verdict
+
+
+def _failure_lines(item: pytest.Item, sweep: PointSweep) -> list[str]:
+    """Each error once, with its first crash."""
+    by_error: dict[str, list[Run]] = {}
+    for run, ending in sweep.failures:
+        by_error.setdefault(ending.error, []).append(run)
+    lines = []
+    for error, (run, *others) in by_error.items():
+        assert run.crash is not None and run.seed is not None
+        state_of(item).cluster_run = run  # which `command` names
+        lines += [run.crash.in_words(), f"    {error}", f"    {command(item, run.seed)}"]
+        if others:
+            lines.append(f"    the same error after: {' '.join(str(other.crash) for other in others)}")
+    return lines
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """Let the run watch the test's clusters."""
+    if (state := state_if_any(item)) is None or (run := state.cluster_run) is None:
+        yield
+        return
+    with run.watching():
+        yield
+    if state.verdict is not None and (missed := run.missed()):
+        state.verdict.problem = missed
+        if not state.verdict.failures:
+            state.verdict.summary = NOT_TRIED
