@@ -58,7 +58,7 @@ def bug(*args: Any, **options: Any) -> Any:
         ("kvsrv", f"{MACHINE}.for_client", Method.WRITE, PUT, Code.MAYBE),
         ("controller", f"{SERVICE}.encode_routing", Control.QUERY, [None], Code.REFUSED),
         ("controller", f"{SERVICE}.Controller.history", Control.HISTORY, [1, None], Code.REFUSED),
-        ("controller", f"{SERVICE}.Controller.forget", Control.FORGET, [9], Code.MAYBE),
+        ("controller", "shardkv.ctrler.cleanup.Cleaner.forget", Control.FORGET, [9], Code.MAYBE),
         ("controller", f"{SERVICE}.Controller.leave", Control.LEAVE, [b"", [9]], Code.MAYBE),
     ],
 )
@@ -109,7 +109,10 @@ async def test_a_bug_after_a_wait_fails_only_its_request(tmp_path: Path, lease_r
     assert [replies[0][0], reply[0], len(failed)] == [Code.REFUSED, Code.REFUSED, 2]
 
 
-@pytest.mark.parametrize(("broken", "work"), [("init_controller", "finish a change"), ("clean", "clean up")])
+@pytest.mark.parametrize(
+    ("broken", "work"),
+    [("controller.Controller.init_controller", "finish a change"), ("cleanup.Cleaner.clean", "clean up")],
+)
 async def test_a_controller_is_unhealthy_while_a_bug_stops_its_own_work(broken: str, work: str, tmp_path: Path) -> None:
     async def health_becomes(text: str) -> None:
         with trio.fail_after(LIMIT_S):
@@ -118,7 +121,7 @@ async def test_a_controller_is_unhealthy_while_a_bug_stops_its_own_work(broken: 
         assert (await peer.call(Control.STATUS, []))[1]["trouble"] == ("" if text == "ok" else text)
 
     with pytest.MonkeyPatch.context() as patch, failed_requests():
-        patch.setattr(f"{SERVICE}.Controller.{broken}", bug)
+        patch.setattr(f"shardkv.ctrler.{broken}", bug)
         async with running("controller", tmp_path) as peer:
             await health_becomes(f"it cannot {work}: the server has a bug (IndexError); its log says where")
             patch.undo()
