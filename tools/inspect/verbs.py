@@ -31,6 +31,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.store.engine import FormatMismatch, StoreError
 from shardkv.tools.inspect.answers import NOTHING, REFUSED, WRONG, fail, line_of, say
 from shardkv.tools.inspect.read.directory import NotThere
+from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.words import Row
 
@@ -111,7 +112,8 @@ def answer(verb: str, options: Row, places: list[str]) -> int:
     except Started as started:
         return fail(started.message, NOTHING)
     except (StoreError, CodecError) as error:
-        return fail(str(error), NOTHING if isinstance(error, NotThere | FormatMismatch) else WRONG)
+        is_own = VERBS[verb].function.startswith("read.") and is_shortage(error)
+        return fail(str(error), NOTHING if is_own or isinstance(error, NotThere | FormatMismatch) else WRONG)
     return 0
 
 

@@ -192,7 +192,7 @@ def test_nothing_is_left_where_the_state_was_made(past: Past, tmp_path: Path, mo
     dies = Start(["tests.tools.inspect.dying_reader"])
     monkeypatch.setattr("shardkv.tools.inspect.ask.reader.Start", lambda modules, words: dies)
     code, _, err = run("replay", directory, "--to-index", "applied")
-    assert code == 1 and "killed the reader with SIGKILL" in err
+    assert code == 3 and "killed the reader with SIGKILL" in err
     assert not list(room.iterdir())
 
 

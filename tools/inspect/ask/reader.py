@@ -14,7 +14,6 @@ import json
 import os
 import re
 import shutil
-import signal
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 from itertools import count
@@ -27,6 +26,7 @@ from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import Start, child_environment, fork_server
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, warn
 from shardkv.tools.inspect.ask import old_peers
+from shardkv.tools.inspect.shortage import why_failed, why_killed
 from shardkv.tools.inspect.stopped import Started
 from shardkv.tools.inspect.words import Row
 
@@ -47,7 +47,7 @@ T = TypeVar("T")
 
 class Unreadable(Failure):
     """A place cannot be read. The message is a complete line; `why` is the same without the place. The exit code is 3
-    if there is nothing to read, 1 if its contents are wrong."""
+    if there is nothing to read or the reader has trouble of its own, 1 if its contents are wrong."""
 
     def __init__(self, place: str | Path, why: str, code: int = NEGATIVE) -> None:
         super().__init__(why if str(place) in why else f"{place}: {why}", code)
@@ -65,7 +65,9 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
     need_linux("reading a peer's disk")
     words = [verb, json.dumps(old_peers.question(verb, options)), *map(str, places)]
     module = "ask.remote" if is_address(words[-1]) else "verbs"
-    folder = mkdtemp(prefix="shardkv-inspect-")  # for its temporary files: it may die and leave them
+    folder = ""
+    with suppress(OSError):  # most questions need no temporary files
+        folder = mkdtemp(prefix="shardkv-inspect-")  # the process may die and leave them
     starts = [_starts(place) for place in places]
     said, out = _pipe()
     complained, complaints_to = _pipe()
@@ -91,14 +93,15 @@ def ask(verb: str, *places: str | Path, **options: Any) -> Generator[Row, None, 
         with complained, end:
             complaints = complained.read().strip().splitlines()
             code = int(end.read() or FAILED)
-        shutil.rmtree(folder, ignore_errors=True)
+        if folder:
+            shutil.rmtree(folder, ignore_errors=True)
     if code < 0:
         for place, before in zip(places, starts, strict=True):
             if _starts(place) != before:  # it may have overwritten the pages that were being read
                 raise Unreadable(place, Started(Path(place)).message, UNREACHABLE)
-        raise Unreadable(places[0], f"reading it killed the reader with {signal.Signals(-code).name}: it is damaged")
+        raise Unreadable(places[0], *why_killed(-code))
     if code not in (0, UNREACHABLE) or not whole:
-        raise Unreadable(places[0], f"reading it failed: {complaints[-1] if complaints else f'exit code {code}'}")
+        raise Unreadable(places[0], *why_failed(complaints[-1] if complaints else f"exit code {code}"))
     if cut_off:
         raise Unreadable(places[0], cut_off)
 

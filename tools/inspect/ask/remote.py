@@ -7,7 +7,6 @@ output.
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from typing import Any
 
@@ -19,7 +18,8 @@ from shardkv.errors import leaves
 from shardkv.protocol import Method
 from shardkv.raftlog.net.base import NetworkError, RpcClient, TurnedAway
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.tools.inspect.answers import NOTHING, WRONG, fail
+from shardkv.tools.inspect.answers import NOTHING, fail
+from shardkv.tools.inspect.shortage import why_killed
 
 TIMEOUT_S = 10.0
 """How long a peer may take for a page of the answer."""
@@ -46,7 +46,7 @@ async def show(words: list[str], address: str) -> int:
             sys.stdout.buffer.write(page)
             sys.stdout.buffer.flush()
     if code < 0:
-        return fail(f"reading it killed the peer's reader with {signal.Signals(-code).name}: it is damaged", WRONG)
+        return fail(*why_killed(-code, "the peer's reader"))
     if complaint:
         sys.stderr.write(complaint + "\n")
     return int(code)

@@ -41,6 +41,7 @@ from shardkv.store.directory import DATA_FILE, LOCK_FILE
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
+from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.stopped import watching
 from shardkv.tools.inspect.words import has_no_log
 
@@ -124,6 +125,8 @@ def _wrong_pages(path: Path) -> list[str]:
         if found and shape.size_bytes < shape.needed_bytes:
             found.insert(0, f"{path / DATA_FILE} is damaged: {cut_off(shape)}")
     except (StoreError, OSError) as error:
+        if is_shortage(error):
+            raise
         found = [str(error)]
     except (struct.error, ValueError, IndexError, KeyError, OverflowError, RecursionError) as error:
         found = [f"{path / DATA_FILE} cannot be read: {type(error).__name__}: {error}"]
@@ -309,7 +312,7 @@ def _open(directory: Path, needed: tuple[str, ...], *, mixed: bool = False, cut:
                     stamps[kind], engines[kind] = _opened(stack, path, source, not stopped, with_log="log" in paths)
                 lack = lack or lacks
             except (StoreError, CodecError) as error:
-                if kind in needed or isinstance(error, TooNew):
+                if kind in needed or isinstance(error, TooNew) or is_shortage(error):
                     raise
                 errors[kind] = error
         if not engines:

@@ -29,6 +29,7 @@ from shardkv.tools.inspect.read.readable import Gap, indexes, readable_entries
 from shardkv.tools.inspect.read.replay import Reach, check_reaches, imported, own_state, reach, reach_in
 from shardkv.tools.inspect.read.state import HELD, Player, joins, need_shards, overlaid, reply_row, session_of
 from shardkv.tools.inspect.read.wording import has_written, outcome_words
+from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.words import Row, position
 
 
@@ -81,7 +82,7 @@ class Past:
                     try:
                         source = stack.enter_context(self._opened(export, here))
                     except (StoreError, CodecError) as error:
-                        if self._export is not None:
+                        if self._export is not None or is_shortage(error):
                             raise
                         self._damage(f"{export.name} cannot be read: {error}")
                         continue

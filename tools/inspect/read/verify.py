@@ -54,6 +54,7 @@ from shardkv.tools.inspect.read.directory import (
 from shardkv.tools.inspect.read.readable import digest
 from shardkv.tools.inspect.read.state import HELD
 from shardkv.tools.inspect.read.survey import Unapplied, facts
+from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.words import Row, position, shown
 
 DIGESTS_BYTES = 1 << 16
@@ -136,7 +137,7 @@ def verify_peer(
                 break
         return report
     except (StoreError, CodecError) as error:
-        opened = not isinstance(error, NotThere | FormatMismatch)
+        opened = not (isinstance(error, NotThere | FormatMismatch) or is_shortage(error))
         return VerifyReport([str(error)], opened, log_missing=isinstance(error, LogMissing))
 
 

@@ -1,0 +1,32 @@
+"""A reader's own trouble is not damage."""
+
+import tempfile
+
+import pytest
+
+from shardkv import disks
+from shardkv.tools.cluster.fork_server import Start
+from tests.measure.long_log import make_long_log
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory):
+    make_long_log(folder := tmp_path_factory.mktemp("short") / "peer", 10)
+    return folder
+
+
+@pytest.mark.parametrize("lacks", ["TMPDIR", "ENOSPC", "ENOMEM", "EMFILE", "EACCES", "MemoryError", "SIGKILL", "EIO"])
+def test_a_peer_is_not_checked_and_the_cause_is_named(peer, monkeypatch, lacks):
+    opened = disks.open(peer)
+    monkeypatch.setenv("LACKS", lacks)
+    short = ["tests.tools.inspect.short_reader"]
+    monkeypatch.setattr("shardkv.tools.inspect.ask.reader.Start", lambda modules, words: Start(short, words))
+    verdict = opened.verdict()
+    assert any(lacks in finding.text for finding in verdict.findings)
+    assert bool(verdict.suspects) == (lacks == "EIO")  # that one is of the disk
+
+
+def test_a_stopped_peer_is_read_without_a_folder_for_temporary_files(peer, monkeypatch):
+    before = disks.open(peer).verdict()
+    monkeypatch.setattr(tempfile, "tempdir", str(peer / "missing"))
+    assert disks.open(peer).verdict().findings == before.findings

@@ -1,0 +1,46 @@
+"""Tell a reader's own trouble from damage of the disk that it reads.
+
+**The rule**: if the reader lacks space, memory, open files or permission, the disk is "not checked". Calling it damaged would
+make an operator replace a healthy peer.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+import signal
+
+from shardkv.store.engine import CommitFailed
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
+
+_SPACE = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS}
+_ERRORS = {*_SPACE, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EACCES, errno.EPERM}
+_SENT_BY_OTHERS = {signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGXCPU, signal.SIGXFSZ}
+
+
+def is_shortage(error: BaseException | None) -> bool:
+    """Whether this error, or one that has caused it, is the reader's own trouble."""
+    while error is not None:
+        number = error.errno if isinstance(error, OSError) else getattr(error, "code", None)  # LMDB's have a code
+        if isinstance(error, MemoryError | CommitFailed) or number in _ERRORS:  # a reader commits only to its copies
+            return True
+        error = error.__cause__
+    return False
+
+
+def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
+    """The message and the exit code after this signal has ended a reader."""
+    name = signal.Signals(number).name
+    if number in _SENT_BY_OTHERS:
+        return f"something killed {reader} with {name}, perhaps for lack of memory", UNREACHABLE
+    return f"reading it killed {reader} with {name}: it is damaged", NEGATIVE
+
+
+def why_failed(last_line: str) -> tuple[str, int]:
+    """The same after an uncaught exception, from the last line of its traceback. Peers of all releases send that line."""
+    if last_line.startswith("FileNotFoundError: [Errno 2] No usable temporary directory"):
+        return "the reader has no folder for temporary files: set TMPDIR where it runs", UNREACHABLE
+    found = re.match(r"\w+Error: \[Errno (\d+)\]", last_line)
+    if last_line.startswith("MemoryError") or (found and int(found[1]) in _ERRORS):
+        return f"the reader lacks space, memory or permission: {last_line}", UNREACHABLE
+    return f"reading it failed: {last_line}", NEGATIVE
