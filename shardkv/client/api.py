@@ -339,6 +339,8 @@ class Client(ClientCore):
         was, and `Maybe` if some were or may have been.
         """
         lasts_ms = ttl_ms(ttl)
+        if type(values) is not dict and hasattr(values, "items"):  # it may be no mapping, such as a Series of pandas
+            values = dict(values.items())
         puts = many.Puts(list(values), [*map(key_bytes, values)], [*map(value_bytes, values.values())])
         try:
             found = await many.put_many(self, puts, lasts_ms, self._deadline(deadline_s), check=check)
@@ -681,8 +683,8 @@ class SyncClient:
     The client connects with the first call. A forked process connects again by itself, with its own session. So a
     server may make one client before it forks its workers, and also its locks, watches and scans.
 
-    It works until all functions of `atexit` have run. It is closed when neither it nor one of its locks, watches and scans
-    can be reached any more.
+    It works until all functions of `atexit` have run. It is closed when it holds no lock, and neither it nor one of its
+    locks, watches and scans can be reached any more.
     """
 
     get = _blocking(Client.get)

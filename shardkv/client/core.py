@@ -9,7 +9,7 @@ asyncio or in a plain thread, that loop is in a background thread (`background`)
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import (
@@ -85,9 +85,9 @@ class ClientCore:
 
     # --- where the caller is -----------------------------------------------------------------------------------------
 
-    def _writing(self, deadline_s: Any) -> Runner:
-        """`_run`, for work that writes."""
-        return self._run if self._order is None else partial(self._order.run, self._deadline(deadline_s))
+    def _writing(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> Runner:
+        """`_run`, for work that writes. See `WriteOrder.run`."""
+        return self._run if self._order is None else partial(self._order.run, self._deadline(deadline_s), keys, is_bulk)
 
     def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
         """`_read`, from the caller's thread."""
@@ -102,7 +102,7 @@ class ClientCore:
         if (first := self._first) is not None:
             limit = self._deadline(deadline_s)
             return await first.alone(WriteRequest(first, command, encoded(command), number_of, limit))
-        return await self._writing(deadline_s)(partial(self._write, command, deadline_s, self._now()))
+        return await self._writing(deadline_s, [command.key])(partial(self._write, command, deadline_s, self._now()))
 
     async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
         """`_transact`, from the caller's thread."""
@@ -111,7 +111,7 @@ class ClientCore:
         if (first := self._first) is not None and (data := _unless_too_long(command)):
             limit = self._deadline(deadline_s)
             return await first.alone(WriteRequest(first, command, data, partial(outcome_of, command), limit))
-        return await self._writing(deadline_s)(partial(self._transact, command, deadline_s, self._now()))
+        return await self._writing(deadline_s, command.keys)(partial(self._transact, command, deadline_s, self._now()))
 
     # --- in the client's loop ----------------------------------------------------------------------------------------
 

@@ -268,6 +268,8 @@ class _Hold:
         self._in_loop: Callable[[Callable[[], None]], object] | None = None
         self.guard: object = None
         """See `_Exit`."""
+        self.keeps: object = None
+        """Keeps a `SyncClient` open while the lock is held, also if the program has dropped both."""
         self._scope = trio.CancelScope()
         self._decided, self._given = trio.Event(), trio.Event()
 
@@ -284,7 +286,7 @@ class _Hold:
         self.token = 0
         if self._in_loop is not None:
             self._in_loop(lambda: self._stop(with_turn))
-        self.guard = None
+        self.guard = self.keeps = None
 
     def _stop(self, with_turn: bool) -> None:
         self._scope.cancel()
@@ -346,7 +348,7 @@ class _Hold:
         finally:
             if not self._decided.is_set() and self._failure is None:
                 self._failure = RuntimeError("this client is closed")
-            self._is_over, self.token = True, 0
+            self._is_over, self.token, self.keeps = True, 0, None
             self._stop(with_turn=not (self.in_block and self._decided.is_set()))
             self._decided.set()
             if not self._is_ended:
@@ -589,6 +591,7 @@ class SyncLock:
 
         def on_hold(hold: _Hold) -> None:
             holds.append(hold)
+            hold.keeps = self._locks
             if fetched() is not None:
                 hold.guard = weakref.ref(fetched(), partial(on_drop, hold))
 

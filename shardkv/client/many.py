@@ -66,7 +66,7 @@ class Sender(Protocol):
     _router: Router
     _in_flight: defaultdict[int, InFlightBytes]
 
-    def _writing(self, deadline_s: Any) -> Runner: ...
+    def _writing(self, deadline_s: Any, keys: Sequence[bytes], *, is_bulk: bool) -> Runner: ...
 
     async def _shards(self, deadline_s: Any) -> int: ...
 
@@ -105,7 +105,7 @@ async def put_many(
     client: Sender, puts: Puts[K], ttl_ms: int | None, limit: float | None, *, check: bool
 ) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
-    batches = _Puts(client, limit, client._writing(limit))
+    batches = _Puts(client, limit, client._writing(limit, puts.raw, is_bulk=True))
     found: dict[K, Any] = {}
     while True:  # also without keys: a closed client must raise
         values, later = dict(zip(puts.raw, puts.values, strict=True)), []

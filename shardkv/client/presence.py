@@ -24,8 +24,8 @@ class Present(Generic[C]):
 
 
 class Presence(Generic[C]):
-    """A `SyncClient` and its locks, watches and scans refer to this, and nothing in the loop does. With it, the client of
-    this process is closed."""
+    """A `SyncClient` and its locks, watches and scans refer to this. In the loop, only a lock that is held does. When this
+    is dropped, the client of this process is closed."""
 
     def __init__(self, make: Callable[[], Present[C]]) -> None:
         """`make` must open nothing: it may be called in vain."""

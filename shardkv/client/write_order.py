@@ -2,11 +2,14 @@
 
 **The rule**: a write waits for those of its thread that are still in the loop. There are such writes only after Ctrl-C, or
 if a signal handler or a finalizer writes. Nobody waits for a write that its paused caller has not sent yet.
+
+**One exception**: a write does not wait for a running `put_many` that has none of its keys, because that can take longer than
+any deadline.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from math import inf
 from threading import get_ident
@@ -29,13 +32,17 @@ class WriteOrder:
         self.unfinished: dict[int, set[_Write]] = {}
         """By thread. One that has any must not commit a write itself."""
 
-    async def run(self, limit: float | None, work: Callable[[], Awaitable[T]], /) -> T:
-        """See `Background.blocking`. Raises `Unavailable` if an earlier write outlasts the `limit`."""
-        write = _Write(self.unfinished.setdefault(get_ident(), set()))
+    async def run(
+        self, limit: float | None, keys: Collection[bytes], is_bulk: bool, work: Callable[[], Awaitable[T]], /
+    ) -> T:
+        """See `Background.blocking`. `keys` are all that the work reads or writes, and `is_bulk` marks a `put_many`. Raises
+        `Unavailable` if an earlier write outlasts the `limit`."""
+        write = _Write(self.unfinished.setdefault(get_ident(), set()), keys, is_bulk)
         try:
             write.of_thread.add(write)
             return await self._background.blocking(partial(write.run, inf if limit is None else now() + limit, work))
         except BaseException:  # tidy: it is raised again
+            write.may_be_passed = False  # first: another Ctrl-C may skip the next lines
             if write in write.of_thread:
                 self._background.soon(write.end)
             raise
@@ -44,8 +51,11 @@ class WriteOrder:
 class _Write:
     """Its caller makes it. The methods run in the loop."""
 
-    def __init__(self, of_thread: set[_Write]) -> None:
+    def __init__(self, of_thread: set[_Write], keys: Collection[bytes], may_be_passed: bool) -> None:
         self.of_thread = of_thread
+        self.may_be_passed = may_be_passed
+        """By a write of other keys."""
+        self._keys = keys
         self._earlier = of_thread.copy()
         self._has_begun = False
         self._scope, self._ended = trio.CancelScope(), trio.Event()
@@ -65,7 +75,7 @@ class _Write:
         await trio.lowlevel.checkpoint()  # the tasks of one turn begin in any order
         with trio.move_on_at(deadline):
             for write in self._earlier:
-                if write._has_begun:
+                if write._has_begun and not (write.may_be_passed and set(self._keys).isdisjoint(write._keys)):
                     await write._ended.wait()
             return
         raise Unavailable("not sent, because the write that this thread has interrupted did not end in time")

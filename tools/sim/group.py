@@ -166,6 +166,8 @@ class SimGroup:
         self._forms_itself = forming
         """Whether each peer creates its own disk, like `serve --new`. Otherwise all disks are created together."""
         self._service = service
+        self._unserved: set[int] = set()
+        """Real peers for which `service` has not been called since they opened their disk."""
         self._controllers: Sequence[str] = ()
         """The addresses of the controllers, as its peers tell them."""
         self.names = {i: server_name(gid, i) for i in range(peers)}
@@ -202,6 +204,15 @@ class SimGroup:
             if peer not in self.peers:
                 with self._world._start_of(self.names[peer]):
                     self._start(peer)
+        # Callers use at once what `service` makes. Our own services come later, because they need the peer's server.
+        for peer, alive in list(self.peers.items()):
+            if isinstance(alive.host, TcpHost) and not isinstance(alive.machine, VersionedMachine):
+                alive.host.machine._in_context(self._serve_once, peer)
+
+    def _serve_once(self, peer: int) -> None:
+        if self._service is not None and peer in self._unserved and peer in self.peers:
+            self._unserved.remove(peer)
+            self._service(self, peer, self.peers[peer])
 
     def _lose_disks(self, peer: int) -> None:
         self.crash(peer)
@@ -344,12 +355,12 @@ class SimGroup:
             log, state = hardware.writers["log"], hardware.writers["state"]
             scope = trio.CancelScope()
             self.peers[peer] = SimPeer(host, replica.node, machine, None, log, state, scope, died, replica=replica)
+            self._unserved.add(peer)
 
         def make_service(replica: Replica, server: GroupServer) -> Service:
             alive = self.peers[peer]
             alive.server = server
-            if self._service is not None:
-                self._service(self, peer, alive)
+            self._serve_once(peer)
             for task in alive.tasks:
                 host.run(task)
             return alive.service or AddressReport(replica)

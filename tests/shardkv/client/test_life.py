@@ -163,7 +163,7 @@ def test_a_write_waits_for_an_interrupted_write_until_its_deadline_and_for_nothi
         with pytest.raises(KeyboardInterrupt):
             paused(client._run, lambda: kv.put_many({"k": b""}, check=True))
         with pytest.raises(shardkv.Unavailable, match="this thread has interrupted"):
-            paused(client._writing(None), lambda: kv.put("k", b"", deadline_s=0.01))
+            paused(client._writing(None, [b"other"]), lambda: kv.put("k", b"", deadline_s=0.01))
         assert kv.put("k", b"") == 2
 
 

@@ -87,9 +87,8 @@ def test_in_the_file_of_a_peer(folder: Path) -> None:
         file.write_text(text)
         if not (words := said(lambda: read_settings(file))):  # a running peer shows these
             found = read_settings(file)
-            words = str(
-                (found.directory, found.cert, found.key, found.ca, found.peers, found.controllers, found.routes)
-            )
+            # But not `found.directory`: unknown hex digits there may be the id of a volume.
+            words = str((found.cert, found.key, found.ca, found.peers, found.controllers, found.routes))
         assert not shows_a_secret(words), (text, words)
 
 
@@ -102,11 +101,32 @@ def test_in_the_file_of_the_cluster(folder: Path) -> None:
         assert not shows_a_secret(words), (text, words)
 
 
-@pytest.mark.parametrize("path", [f"/volumes/{DIGITS}/data", f"./{DIGITS}", f"{DIGITS}.pem", f"peer-{DIGITS[:40]}"])
+@pytest.mark.parametrize(
+    "path",
+    [DIGITS, f"volume-{DIGITS}", f"/volumes/{DIGITS}/data", f"./{DIGITS}", f"{DIGITS}.pem", f"peer-{DIGITS[:40]}"],
+)
 def test_a_path_with_a_long_id_is_no_secret(folder: Path, path: str) -> None:
     file = folder / "server-0-0.toml"
     file.write_text(file.read_text().replace('"server-0-0"', f'"{path}"'))
     assert read_settings(file).directory == folder / path
+
+
+@pytest.mark.parametrize(
+    ("value", "line"),
+    [
+        (f"tls:{DIGITS}", ""),
+        (f"-----BEGIN PRIVATE KEY-----{BASE64}", ""),
+        (DIGITS.upper(), f'secret = "tls:{DIGITS}"'),
+        (DIGITS, f'admin = "{sha256(bytes.fromhex(DIGITS)).hexdigest()}"'),
+    ],
+    ids=["with a prefix", "private key", "the cluster's secret", "the operator's token"],
+)
+def test_what_is_known_to_be_a_secret_names_no_data_directory(folder: Path, value: str, line: str) -> None:
+    file = folder / "server-0-0.toml"
+    text = re.sub(f"(?m)^{line.partition(' ')[0]} = .*", "", file.read_text())
+    file.write_text(f"{line}\n" + text.replace('"server-0-0"', f'"{value}"'))
+    words = said(lambda: read_settings(file))
+    assert "data: looks like a token" in words and not shows_a_secret(words)
 
 
 @pytest.mark.parametrize(

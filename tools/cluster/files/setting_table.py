@@ -89,7 +89,7 @@ INCARNATIONS = Kind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
 _ADDRESS = Kind(TomlTable.address, lambda address, folder: address_text(address))
 _ADDRESSES = Kind(TomlTable.addresses, lambda addresses, folder: list(addresses))
 _FILE = Kind(TomlTable.place, _under)
-_DIRECTORY = Kind(lambda table, key: Path(os.path.realpath(table.place(key))), _under)
+_DIRECTORY = Kind(lambda table, key: Path(os.path.realpath(table.directory(key))), _under)
 
 
 # --- the rows --------------------------------------------------------------------------------------------------------

@@ -127,14 +127,28 @@ class TomlTable:
     def place(self, key: str) -> Path:
         """A path, relative to this file. Links are not followed, because renewing a certificate may change them."""
         text = self.text(key)
+        # Whoever misses the file would name it. But names have long ids, too: of containers, or fingerprints of 40 digits.
+        is_bare = "/" not in text and not Path(text).suffix
+        return self._path(key, is_token=is_bare and bool(re.search("(?i)[0-9a-f]{41}", text)))
+
+    def directory(self, key: str) -> Path:
+        """As `place`, for a directory that the first start creates. The id of a volume looks like a token. So hex digits
+        are refused only with a token's prefix, or if this file has that token or its verifier."""
+        try:
+            token = Token.parse(self.text(key))
+        except ValueError:
+            return self._path(key, is_token=False)
+        others = " ".join(value.lower() for name, value in self.values.items() if name != key and type(value) is str)
+        is_known = {token.secret.hex(), token.verifier.hex()} & {word.rpartition(":")[2] for word in others.split()}
+        return self._path(key, is_token=token.encrypt is not None or bool(is_known))
+
+    def _path(self, key: str, *, is_token: bool) -> Path:
+        text = self.text(key)
         try:
             path = user_path(text, self.path.parent.resolve())
         except ValueError as error:
             raise self.wrong(key, without_secrets(str(error))) from None
-        # Whoever misses the file would name it. But names have long ids, too: of containers, or fingerprints of 40 digits.
-        is_bare = "/" not in text and not Path(text).suffix
-        is_secret = "PRIVATE KEY-----" in text or (is_bare and re.search("(?i)[0-9a-f]{41}", text))
-        if is_secret and not os.path.lexists(path):
+        if (is_token or "PRIVATE KEY-----" in text) and not os.path.lexists(path):
             raise self.wrong(key, "looks like a token or a private key; if it is a path, begin it with ./")
         return path
 

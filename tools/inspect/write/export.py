@@ -409,21 +409,20 @@ NO_FLOOR = (
     "and lock tokens that came after the export, and it is not checked that the exports fit together"
 )
 OF_FOLDER = (
-    "is from a folder of `shardkv.open`. With --same-cluster it becomes a folder again, which gives out again the versions "
-    "and lock tokens that came after the export; after `shardkv backup --folder` and `shardkv restore` it does not"
+    "is from a folder of `shardkv.open`, and becomes a folder again. It will reuse the versions and lock tokens that came "
+    "after the export; `shardkv backup --folder` and `shardkv restore` avoid that"
 )
 
 
 def restore_peer(file: Path, directory: Path) -> Row:
     """Create `directory` from an export, as a peer of the new cluster in its folder. Returns {directory, records,
     cluster}. Raises `NotThere`, `StoreError`; then there is no directory. A peer of the first release stays as it was,
-    until `shardkv upgrade` makes a cluster of its folder."""
+    until `shardkv upgrade` makes a cluster of its folder. A folder of `shardkv.open` stays a folder."""
     with _opened(file) as stream:
         stamp = ExportReader(stream, str(file)).stamps[0]
-    if _is_old_export(file):
-        return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": f"{file} {NO_FLOOR}"}
-    if not any(stamp.cluster):
-        raise CannotOpen(f"{file} {OF_FOLDER}")
+    if (is_old := _is_old_export(file)) or not any(stamp.cluster):
+        warning = f"{file} {NO_FLOOR if is_old else OF_FOLDER}"
+        return {**import_peer(file, directory), "cluster": stamp.cluster.hex(), "warning": warning}
     folder, name = directory.parent, peer_name(stamp.gid, stamp.peer)
     if directory.name != name:
         raise CannotOpen(f"{file} is an export of {name}: its directory must have that name ({folder / name})")

@@ -1,0 +1,147 @@
+"""Behaviour that programs of 0.5.0 and 0.6.0 rely on, and that neither their examples nor the public surface show."""
+
+from __future__ import annotations
+
+import gc
+import json
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+
+import shardkv
+from shardkv import txn
+from shardkv.store.directory import has_owner
+from shardkv.testing import SimpleMachine, World, start_group
+from tests.releases.stored import call
+from tests.support.waiting import until
+
+# --- a lock whose client is dropped ----------------------------------------------------------------------------------
+
+
+def test_a_held_lock_keeps_its_dropped_client_open_until_it_is_lost(tmp_path: Path) -> None:
+    kv = shardkv.open_sync(tmp_path)
+    ExitStack().enter_context(kv.lock("only-one", ttl=3600))
+    present = kv._presence.here()
+    del kv
+    gc.collect()
+    (hold,) = present.client._holds
+    assert not present.background._is_closed and hold.left_s() > 0
+    hold._sure_s = 0  # as after a long suspend
+    until(lambda: not has_owner(tmp_path / "state"))
+
+
+def test_a_lock_that_was_released_keeps_nothing_open(tmp_path: Path) -> None:
+    kv = shardkv.open_sync(tmp_path)
+    with kv.lock("job", ttl=3600):
+        background = kv._presence.here().background
+    del kv
+    assert background._is_closed
+    until(lambda: not has_owner(tmp_path / "state"))
+
+
+# --- a signal handler that writes ------------------------------------------------------------------------------------
+
+
+def during_a_load(kv: shardkv.SyncClient, handler: Callable[[], object]) -> None:
+    """Run the handler inside of a `put_many` of the key "loaded", which cannot end before the handler has."""
+    kv.opened()
+    background, handled = kv._presence.here().background, trio.Event()
+
+    def start(work: Any, *rest: Any) -> None:
+        del background._start
+        background._start(work, *rest)
+        try:
+            handler()
+        finally:
+            background.soon(handled.set)
+
+    async def send(command: Any, data: bytes, *rest: Any, **more: Any) -> Any:
+        if b"by the load" in data:
+            await handled.wait()
+        return await plain(command, data, *rest, **more)
+
+    plain = kv.opened()._send
+    background._start, kv.opened()._send = start, send
+    kv.put_many({"loaded": b"by the load"}, check=True, deadline_s=None)
+
+
+WRITES = {
+    "put": lambda kv, key, limit: kv.put(key, b"1", deadline_s=limit),
+    "add": lambda kv, key, limit: kv.add(key, deadline_s=limit),
+    "put_many": lambda kv, key, limit: kv.put_many({"other": b"1", key: b"1"}, check=True, deadline_s=limit),
+    "read in a txn": lambda kv, key, limit: kv.txn(txn.put("other", b"1"), txn.get(key), deadline_s=limit),
+}
+
+
+@pytest.mark.parametrize("how", WRITES)
+def test_a_handler_waits_for_a_put_many_only_if_they_share_a_key(tmp_path: Path, how: str) -> None:
+    def handler() -> None:
+        WRITES[how](kv, "other", 30)
+        with pytest.raises(shardkv.Unavailable, match="this thread has interrupted"):
+            WRITES[how](kv, "loaded", 0.01)
+        assert [row.key for row in kv.scan()] == [b"other"]
+
+    with shardkv.open_sync(tmp_path) as kv:
+        during_a_load(kv, handler)
+        assert kv.get("loaded").value == b"by the load"
+
+
+# --- small uses ------------------------------------------------------------------------------------------------------
+
+
+def test_put_many_takes_an_object_with_items_or_with_keys_and_values(tmp_path: Path) -> None:
+    class Columns(list[str]):
+        def values(self) -> list[bytes]:
+            return [b"2"]
+
+    with shardkv.open_sync(tmp_path) as kv:
+        assert list(kv.put_many(SimpleNamespace(items=lambda: iter([("a", b"1")])))) == ["a"]
+        assert list(kv.put_many(Columns(["b"]))) == ["b"]
+        assert [row[:2] for row in kv.scan()] == [(b"a", b"1"), (b"b", b"2")]
+
+
+def test_the_export_of_a_folder_is_imported_without_options(tmp_path: Path) -> None:
+    with shardkv.open_sync(tmp_path / "notes") as kv:
+        version = kv.put("a", b"text")
+    call("inspect", "export", tmp_path / "notes", tmp_path / "file")
+    warning, row = call("inspect", "import", tmp_path / "file", tmp_path / "again/server-0-0", "--json").splitlines()
+    assert "reuse the versions" in warning and json.loads(row).keys() >= {"directory", "records", "cluster"}
+    with shardkv.open_sync(tmp_path / "again/server-0-0") as kv:
+        assert kv.get("a") == (b"text", version)
+
+
+class Echo(SimpleMachine):
+    tables = ("echo",)
+
+    def execute(self, txn: Any, command: bytes) -> bytes:
+        return command
+
+
+def test_a_service_is_made_once_for_each_start_before_that_returns() -> None:
+    made, ran = [], []
+
+    def service(group: Any, peer: int, alive: Any) -> None:
+        async def task() -> None:
+            ran.append(peer)
+
+        assert len(group.peers) == 3
+        made.append(peer)
+        alive.tasks.append(task)
+
+    async def main(world: World) -> None:
+        group = start_group(world, Echo, service=service)
+        assert made == [0, 1, 2]
+        await trio.sleep(1)
+        group.crash(1)
+        group.start()
+        assert made == [0, 1, 2, 1]
+        await trio.sleep(1)
+
+    world = World(1)
+    world.run(main, world)
+    assert sorted(made) == sorted(ran) == [0, 1, 1, 2]
