@@ -84,15 +84,19 @@ def test_the_program_of_its_readme(shardkv_cluster, tmp_path: Path) -> None:
 
 # --- the later releases ------------------------------------------------------------------------------------------------
 
-LATER = ("68f5d17", "d33f166")
+LATER = ("68f5d17", "d33f166", "5b3992d")
 PROJECTS = ("bank", "client", "counter", "disk", "invoices")
-SCRIPTS = ("chaos.py", "count_runs.py", "notes.py")
+SCRIPTS = ("chaos.py", "count_exactly.py", "count_runs.py", "notes.py")
 """The files of these projects that their tests do not run."""
 
 
 def projects() -> list[tuple[str, str]]:
-    """Each version of each project, with the last release that has it."""
-    versions = {str(example(release, name)): (release, name) for release in LATER for name in PROJECTS}
+    """Each version of each project, with the last release that has it. A new script makes no new version."""
+    versions = {
+        str({file: text for file, text in example(release, name).items() if file not in SCRIPTS}): (release, name)
+        for release in LATER
+        for name in PROJECTS
+    }
     return [(release, name) for release, name in versions.values() if example(release, name)]
 
 

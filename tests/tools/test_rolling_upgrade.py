@@ -20,6 +20,7 @@ from tests.tools.installed import install_release
 
 PEERS = [f"server-{gid}-{peer}" for peer in range(3) for gid in range(3)]
 TOO_NEW = f"has format {FORMAT_VERSION}, but this program reads up to"
+LEVELS = {"e46a157": 2, "1c59ec7": 3, "0df18e5": 4, "d33f166": 5, "5b3992d": 6}
 
 LOAD = """
 import select, sys, time, shardkv
@@ -166,9 +167,11 @@ def test_a_cluster_under_load_is_upgraded_peer_by_peer(tmp_path):
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize(("commit", "level"), [("e46a157", 2), ("1c59ec7", 3), ("0df18e5", 4), ("d33f166", 5)])
+@pytest.mark.parametrize(("commit", "level"), LEVELS.items())
 def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, level):
-    """A release that has today's level needs no `upgrade`, and a peer can always go back to it."""
+    """A release that has today's level needs no `upgrade`, and a peer can always go back to it. With the last release, a
+    shard also moves: to a group of the old version before the upgrade, and back after it."""
+    moves = level == max(LEVELS.values())
     folder, names = tmp_path / "cluster", ["server-0-0", "server-1-0", "server-1-1", "server-1-2"]
     old, new = Program(install_release(tmp_path / "old", commit), folder), Program(sys.executable, folder)
     counts = {}
@@ -182,9 +185,15 @@ def test_a_small_cluster_under_load_is_upgraded_peer_by_peer(tmp_path, commit, l
             if level < LEVEL:
                 refused = new.run("upgrade", "--dir", folder)
                 assert refused.returncode == 1 and f"version 0.{level}.0 still runs on server-1-2." in refused.stderr
+            if moves:
+                old("group", "add", 2, "--replicas", 1)
+                assert 2 in json.loads(new("ctrl", "query", "--json"))["shards"]
+                new.restart("server-2-0")
             new.restart(names[3])
             assert formats(new, names) == [level + 1] * 4
             assert new("upgrade") == f"the cluster is at level {LEVEL} {'now' if level < LEVEL else 'already'}\n"
+            if moves:
+                old("ctrl", "leave", 2)
             new("peer", "stop", names[3])
             back = old.run("peer", "start", names[3], "--dir", folder)
             if level < LEVEL:
