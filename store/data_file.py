@@ -331,7 +331,7 @@ def online_copy(path: Path, to: Path) -> None:
     """Copy a database while another process uses it, into the empty directory `to`. The copy is the state of the last
     commit. Raises `CannotOpen`. This process must not have the database open."""
     try:
-        with lmdb.open(str(path), readonly=True, lock=True, create=False, lib_version=GENERATION) as env:
+        with lmdb.open(bytes(path), readonly=True, lock=True, create=False, lib_version=GENERATION) as env:
             env.copy(str(to))
     except (lmdb.Error, OSError) as error:
         raise CannotOpen(f"{path} cannot be copied: {error}") from error

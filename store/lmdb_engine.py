@@ -343,7 +343,7 @@ class LmdbEngine:
             if check:
                 check_structure(path)
             env = lmdb.open(
-                str(path), readonly=True, lock=lock, create=False, max_dbs=len(tables), lib_version=GENERATION
+                bytes(path), readonly=True, lock=lock, create=False, max_dbs=len(tables), lib_version=GENERATION
             )
             undo.callback(env.close)
             engine = cls(path, env, tables, None)
@@ -629,6 +629,8 @@ def _close_inherited(env: Any, path: Path) -> None:
 
 
 def _open_env(path: Path, tables: int, map_size_bytes: int, *, create: bool) -> Any:
+    if any("\ud800" <= character <= "\udfff" for character in str(path)):  # py-lmdb would raise `UnicodeEncodeError`
+        raise CannotOpen(f"{str(path)!r}: the path of a database must be valid UTF-8: use another name")
     return lmdb.open(
         str(path),
         map_size=map_size_bytes,
