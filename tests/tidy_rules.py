@@ -72,12 +72,13 @@ IMPURE_STDLIB = frozenset(
     }
 )
 
-# The simulated network could become a package of its own: it needs Trio, and what Trio itself is made of. It shares two
+# The simulated network could become a package of its own: it needs Trio, and what Trio itself is made of. It shares a few
 # modules with other tools, which obey the same.
 STAND_ALONE = (
     "shardkv.tools.simnet",
     "shardkv.tools.common.cuts",
     "shardkv.tools.common.fault_names",
+    "shardkv.tools.common.scheduler",
     "shardkv.tools.powercut.disk",
 )
 STAND_ALONE_NEEDS = frozenset({"trio", "outcome", "sniffio"})

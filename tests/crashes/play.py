@@ -19,6 +19,7 @@ from shardkv.ctrler.directory import server_names
 from shardkv.ctrler.service import _record, read_routing
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.raftlog.limits import NodeLimits
+from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.sim.checks import check_peers, settle
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.disk import DiskConditions
@@ -305,7 +306,7 @@ def play(
     """The run if all is well, or else what is wrong. `ended` gets the same while Trio still runs."""
 
     async def main() -> Play | str:
-        trio._core._run._r.seed(seed)
+        scheduler.seed(seed)  # as in a simulated world
         result: Play | str
         try:
             with trio.fail_after(10 * END_S):
@@ -319,5 +320,5 @@ def play(
         ended(result)
         return result
 
-    trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
-    return run_virtual(main)
+    with seeded_scheduler(seed) as scheduler:
+        return run_virtual(main)

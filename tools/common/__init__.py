@@ -1,1 +1,1 @@
-"""What several tools share: exit codes, HTML pages, worker processes, and the names of faults and network cuts."""
+"""What several tools share: exit codes, HTML pages, worker processes, Trio's scheduler, names of faults, network cuts."""

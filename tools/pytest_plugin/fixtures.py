@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -36,16 +35,16 @@ def shardkv_seed(request: pytest.FixtureRequest) -> int:
 @pytest.fixture
 def shardkv_sim(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[Simulation]:
     """`shardkv_sim(body)` runs `await body(world)` in a simulated world. For tests without `async`."""
-    with _borrowed_trio():
-        from shardkv.tools.sim.world import Simulation
+    _check_trio()
+    from shardkv.tools.sim.world import Simulation
 
-        if inspect.iscoroutinefunction(request.function):
-            text = "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
-            pytest.fail(text, False)
-        item = request.node
-        simulation = Simulation(shardkv_seed, limit_of(item))
-        state_of(item).notes.append(lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
-        yield simulation
+    if inspect.iscoroutinefunction(request.function):
+        text = "shardkv_sim has an event loop of its own: write `def test_...`, not `async def test_...`"
+        pytest.fail(text, False)
+    item = request.node
+    simulation = Simulation(shardkv_seed, limit_of(item))
+    state_of(item).notes.append(lambda: [*simulation._story(), reproduce(item, shardkv_seed)])
+    yield simulation
 
 
 @pytest.fixture
@@ -75,17 +74,17 @@ def shardkv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
 @pytest.fixture
 def world(request: pytest.FixtureRequest, shardkv_seed: int) -> Iterator[World]:
     """A simulated network. An `async def` test with this fixture runs in it; in a `def` test call `world.run(main)`."""
-    with _borrowed_trio():
-        from shardkv.tools.simnet import World
+    _check_trio()
+    from shardkv.tools.simnet import World
 
-        item, state = request.node, state_of(request.node)
-        plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
-        made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
-        if state.play is not None:
-            state.play.attach(made)
-        state.notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
-        yield made
-        made.close()
+    item, state = request.node, state_of(request.node)
+    plan, limit_s = state.plan or (_marked_plan(item), limit_of(item))
+    made = state.world = World(shardkv_seed, limit_s=limit_s, plan=plan, strict=given(item.config, "--sim-strict"))
+    if state.play is not None:
+        state.play.attach(made)
+    state.notes.append(lambda: [*_peers_down(made), *made.report(), reproduce(item, shardkv_seed)])
+    yield made
+    made.close()
 
 
 def _peers_down(world: World) -> list[str]:
@@ -103,24 +102,15 @@ def _marked_plan(item: pytest.Item) -> Plan | None:
     return Plan(tuple(Fault(*fault) for fault in marker.args[1:]), tuple(marker.kwargs.get("off", ())))
 
 
-@contextmanager
-def _borrowed_trio() -> Iterator[None]:
-    """A simulation sets the order in which Trio runs tasks, by private names. Later tests get Trio as it was."""
-    import trio
+def _check_trio() -> None:
+    """Fail the test with one line if this release of Trio cannot be simulated. Call it before importing a simulator."""
+    from shardkv.tools.common.scheduler import UnknownTrio, seeded_scheduler
 
     try:
-        run: Any = trio._core._run
-        before = run._ALLOW_DETERMINISTIC_SCHEDULING, run._r.getstate()
-    except AttributeError as error:
-        text = (
-            f"shardkv cannot simulate with Trio {trio.__version__} ({error}): install an older Trio or a newer shardkv"
-        )
-        raise pytest.fail.Exception(text, pytrace=False) from None
-    try:
-        yield
-    finally:
-        run._ALLOW_DETERMINISTIC_SCHEDULING = before[0]
-        run._r.setstate(before[1])
+        with seeded_scheduler(0):
+            pass
+    except UnknownTrio as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None
 
 
 def add_fixtures(manager: pytest.PytestPluginManager) -> None:

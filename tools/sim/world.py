@@ -16,6 +16,7 @@ import trio
 from shardkv.errors import leaves
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
 from shardkv.tools.common.cuts import Link
+from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.harness.crash_points import down_lines
 from shardkv.tools.sim.disk import DiskConditions, SimWriter
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
@@ -194,8 +195,7 @@ def simulate(
 
     async def main() -> T:
         __tracebackhide__ = True
-        # Trio shuffles the tasks that can run. With this seed it always does it in the same way.
-        trio._core._run._r.seed(seed)
+        scheduler.seed(seed)  # again, so that the order does not depend on how many steps Trio took to start
         found: list[T] = []
         with trio.fail_after(limit_s):
             async with trio.open_nursery() as nursery:
@@ -208,14 +208,14 @@ def simulate(
                 nursery.cancel_scope.cancel()
         return found[0]
 
-    trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
-    if wire is None:
-        return run_virtual(main)
-    wire.net._failures_yield = False  # it only takes time
-    try:
-        return wire.run(main)
-    finally:
-        wire.close()
+    with seeded_scheduler(seed) as scheduler:
+        if wire is None:
+            return run_virtual(main)
+        wire.net._failures_yield = False  # it only takes time
+        try:
+            return wire.run(main)
+        finally:
+            wire.close()
 
 
 class Simulation:

@@ -21,9 +21,8 @@
     hangs    where each task waits
     report   what a person needs to understand a failure
 
-It imports Trio, what Trio itself needs, the standard library, and two modules of ours for which the same holds
-(`shardkv.tools.common.cuts`, `shardkv.tools.powercut.disk`). So it could become a package of
-its own.
+It imports Trio, what Trio itself needs, the standard library, and a few modules of ours for which the same holds
+(in `shardkv.tools.common` and `shardkv.tools.powercut`). So it could become a package of its own.
 """
 
 import sys

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import trio
 
 from shardkv.tools.common.fault_names import kinds_in
+from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.simnet import databases, hangs, other_tools, standins, tasks
 from shardkv.tools.simnet import name_calls as name_calls
 from shardkv.tools.simnet import polling as polling
@@ -375,22 +376,19 @@ class World:
     @contextmanager
     def _everything_seeded(self) -> Iterator[None]:
         """Chance comes from the seed, and garbage is collected at fixed moments. Both are as before when the block ends."""
-        trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]
-        shuffling = trio._core._run._r
-        states = shuffling.getstate(), random.getstate()
-        shuffling.seed(self.seed)
+        state = random.getstate()
         random.seed(self.rng("random").getrandbits(64))
         collecting = gc.isenabled()
         gc.freeze()
         gc.disable()
         try:
-            yield
+            with seeded_scheduler(self.seed):
+                yield
         finally:
             gc.unfreeze()
             if collecting:
                 gc.enable()
-            shuffling.setstate(states[0])
-            random.setstate(states[1])
+            random.setstate(state)
 
 
 def alone(error: BaseException) -> BaseException:
