@@ -8,13 +8,31 @@ SHARDKV := .venv/bin/shardkv
 SYSTEM_PACKAGES := chromium etcd-client etcd-server fuse3 gcc golang-etcd-server-dev golang-go iproute2 mount \
 	openssl prometheus python3-dev python3-venv redis-server redis-tools strace systemd wrk
 
-# `$(call want,NAME,VERSION)` puts a package into .venv, unless it can be imported there.
-want = $(PY) -c "import $(1)" 2>/dev/null || \
-	"$$(readlink -f $(PY))" -m pip -qq --python $(PY) install --root-user-action=ignore "$(1)>=$(2)"
+# Python packages that only some tests use.
+OTHER_TOOLS := debugpy pyfakefs time-machine
+SERVICES := gunicorn uvloop gevent
+OLD_TIME_MACHINE := time-machine==2.16.0 python-dateutil==2.9.0.post0 six==1.17.0
 
-# `$(call aside,FOLDER,PACKAGES)` puts packages into a folder of .venv, where only the tests that ask for them find them.
-aside = [ -d .venv/$(1) ] || "$$(readlink -f $(PY))" -m pip -qq install --root-user-action=ignore --no-warn-conflicts \
-	--only-binary=:all: --no-compile --target .venv/$(1) $(2)
+PINS := .ci/constraints.txt
+BASE_PYTHON = "$$(readlink -f $(PY))"
+INSTALL := install -qq --root-user-action=ignore
+
+# `$(call want,NAME,VERSION)` puts a package into .venv.
+want = $(BASE_PYTHON) -m pip --python $(PY) $(INSTALL) -c $(PINS) "$(1)>=$(2)"
+
+# `$(call aside,FOLDER,PACKAGES)` puts packages into a folder of .venv, where only those who ask for them find them.
+# It does so again when the pins have changed.
+aside = cmp -s $(PINS) .venv/$(1)/pins || { rm -rf .venv/$(1) && $(BASE_PYTHON) -m pip $(INSTALL) --no-warn-conflicts \
+	--only-binary=:all: --no-compile --target .venv/$(1) $(2) && cp $(PINS) .venv/$(1)/pins; }
+
+# `$(call environment,FOLDER,PYTHON,OPTIONS)` makes another environment for the tests, in a folder of .venv.
+environment = $(2) -m venv --clear --without-pip .venv/$(1) && \
+	$(2) -m pip --python .venv/$(1)/bin/python $(INSTALL) --only-binary=:all: --no-compile $(3) --editable '.[dev]'
+
+# The second Python, and the tests of code that relies on the interpreter's internals: opcodes, signals, ctypes.
+NEW_VERSION := 3.14
+NEW_PYTHON_TESTS := $(addprefix tests/tools/simnet/test_,files.py crashes.py) \
+	$(addprefix tests/shardkv/client/test_,interrupts.py life.py)
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
 export PYTHONDONTWRITEBYTECODE :=
@@ -32,8 +50,9 @@ OTHER_TESTS = not long and not ($(TESTS))
 # Which tests `make test-system` runs.
 SYSTEM_TESTS ?= system
 
-# Of `make simulate`: how many fixed seeds, and for how many minutes new ones (0: none).
+# Of `make simulate`: how many fixed seeds, the first of them, and for how many minutes new ones (0: none).
 SEEDS ?= 40
+FIRST_SEED ?= 0
 MINUTES ?= 1
 
 # Of `make scenarios`: only those whose title has this.
@@ -41,6 +60,8 @@ SCENARIOS ?=
 
 # What `make docs` needs has a folder of its own, so that tests can run meanwhile.
 DOCS_PACKAGES := .venv/docs
+DOCS_EXTRA = $$($(PY) -c "import tomllib; \
+	print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['optional-dependencies']['docs'])")
 SPHINX := PYTHONPATH=$(DOCS_PACKAGES) $(PY) -m sphinx -q -E -W --keep-going
 
 # The folders with modules that `make fast` compiles.
@@ -48,13 +69,18 @@ COMPILED := store raftlog shardkv
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo fast pure test test-processes test-virtual test-rest test-slow test-tools test-system \
+	pins new-python test-new-python test-unpinned \
 	test-release api docs check lint types smoke simulate scenarios mutants chaos compare figures format clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Make .venv ready (done by every target that needs it)
 	@.ci/setup $(PYTHON)
+
+pins: setup ## Pin the newest versions of all packages in .ci/constraints.txt
+	@$(call aside,uv,uv)
+	.ci/pins .venv/uv/bin/uv aetcd $(OTHER_TOOLS) $(SERVICES)
 
 demo: setup ## Watch a controller group lose a peer, go on, and get it back: 3 and 5 peers
 	$(SHARDKV) demo
@@ -92,9 +118,9 @@ test-tools: setup ## Install what the tests marked `system` use; the Debian pack
 		apt-get -qq -o Acquire::Retries=3 install -y --no-install-recommends $$missing >/dev/null; \
 	else echo "test-tools: some tests need these Debian packages, which root can install:$$missing" >&2; fi
 	@$(call want,aetcd,1.0)
-	@$(call aside,other-tools,debugpy pyfakefs time-machine)
-	@$(call aside,services,gunicorn uvloop gevent)
-	@$(call aside,old-time-machine,time-machine==2.16.0) || echo "test-tools: no time-machine 2.16 for this Python" >&2
+	@$(call aside,other-tools,-c $(PINS) $(OTHER_TOOLS))
+	@$(call aside,services,-c $(PINS) $(SERVICES))
+	@$(call aside,old-time-machine,$(OLD_TIME_MACHINE)) || echo "test-tools: no time-machine 2.16 for this Python" >&2
 
 test-system: test-tools ## Run the tests that need more of the machine, also the `long` ones
 	@$(call want,atheris,3.0) || echo "test-system: there is no atheris for this Python: nothing is fuzzed" >&2
@@ -103,15 +129,30 @@ test-system: test-tools ## Run the tests that need more of the machine, also the
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 
-test-release: ## Everything that a release must pass: .ci/run, more seeds, and the `long` tests
+new-python: .venv/new-python/ready
+
+.venv/new-python/ready: pyproject.toml $(PINS) Makefile | setup
+	@export PATH="$$PWD/.venv/conda/bin:$$PATH"; \
+	if python$(NEW_VERSION) -m pip --version >/dev/null 2>&1; then :; \
+	elif command -v micromamba >/dev/null; then \
+		micromamba create -q -y --no-pyc -p "$$PWD/.venv/conda" -c conda-forge python=$(NEW_VERSION) pip && hash -r; \
+	else echo "new-python: put python$(NEW_VERSION) with pip on the PATH, or micromamba to install it" >&2; false; fi && \
+	$(call environment,new-python,python$(NEW_VERSION),-c $(PINS))
+	@touch $@
+
+test-new-python: new-python ## Run the tests that rely on Python's internals on a new Python
+	.venv/new-python/bin/python -m pytest $(NEW_PYTHON_TESTS) -m "not long" -n 2 --dist worksteal $(ARGS)
+
+test-unpinned: setup ## Run the tests with the newest packages, as users get them
+	@$(call environment,unpinned,$(BASE_PYTHON))
+	.venv/unpinned/bin/python -m pytest -m "not system and not scenario and not long" -n $(WORKERS) --dist loadgroup $(ARGS)
+
+test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds, and the `long` tests
 	.ci/run
-	@$(MAKE) --no-print-directory simulate test-system SYSTEM_TESTS=long
+	@$(MAKE) --no-print-directory test-unpinned simulate test-system SYSTEM_TESTS=long
 
 build/api/api.md: setup
-	@PYTHONPATH=$(DOCS_PACKAGES) $(PY) -c "import furo, myst_parser, sphinx_markdown_builder" 2>/dev/null || \
-		"$$(readlink -f $(PY))" -m pip -qq install --root-user-action=ignore --upgrade --no-compile \
-		--no-warn-conflicts --target $(DOCS_PACKAGES) \
-		$$($(PY) -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['optional-dependencies']['docs'])")
+	@$(call aside,docs,-c $(PINS) $(DOCS_EXTRA))
 	$(SPHINX) -b markdown docs/api build/api
 
 api: build/api/api.md ## Write docs/api.md anew from the docstrings
@@ -135,7 +176,7 @@ smoke: setup ## Start a real cluster, use it, stop it, and verify what it left o
 	$(PY) -m tests.smoke
 
 simulate: setup ## Play a fixed set of seeds, hunt three planted bugs, and play new seeds for a minute
-	$(SHARDKV) simulate --seeds $(SEEDS)
+	$(SHARDKV) simulate --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(PY) -m tests.mutants --few
 	$(if $(filter-out 0,$(MINUTES)),$(SHARDKV) simulate --minutes $(MINUTES))
 

@@ -16,6 +16,7 @@ import pytest
 from _pytest.mark.expression import Expression
 
 from shardkv.tools.cluster.processes import PORTS, PORTS_VARIABLE, ROOT, free_ports
+from shardkv.tools.swarm.shape import draw
 
 MAKE = """#!/bin/sh
 echo "$@" >>calls
@@ -25,7 +26,7 @@ case " $HANGS " in *" $1 "*) echo $$ >>pids; echo >hangs; exec /bin/sleep 250 ;;
 """
 PROGRAMS = {"make": MAKE, "sleep": "#!/bin/sh\n", "nice": '#!/bin/sh\nshift 2\nexec "$@"\n'}
 STEPS = {"setup", "test-tools", "lint", "types", "docs", "simulate", "scenarios", "smoke"}
-STEPS |= {"test", "test-processes", "test-virtual", "test-rest"}
+STEPS |= {"test", "test-processes", "test-virtual", "test-rest", "new-python", "test-new-python"}
 
 
 def start(folder: Path, **what: str) -> subprocess.Popen[str]:
@@ -73,6 +74,11 @@ def test_each_test_that_is_not_long_runs_once_and_may_not_be_skipped(tmp_path: P
         assert sum(Expression.compile(one).evaluate(has.get) for one in selections) == (not has["long"]), has
 
 
+def test_half_of_the_seeds_run_the_real_peer() -> None:
+    first, count = map(int, re.findall(r"FIRST_SEED=(\d+) SEEDS=(\d+)", (ROOT / ".ci/run").read_text())[0])
+    assert sorted(draw(seed).tcp for seed in range(first, first + count)) == [False] * 5 + [True] * 5
+
+
 def test_all_steps_run_and_each_failure_is_named(tmp_path: Path) -> None:
     code, failed, calls = run(tmp_path, FAILS="lint types test", LEAVES="smoke")
     assert (code, failed, len(calls)) == (1, {"lint", "types", "test", "smoke"}, len(STEPS))
@@ -89,7 +95,7 @@ def test_a_run_that_is_ended_ends_its_steps(tmp_path: Path) -> None:
         assert hangs.read(1) + hangs.read(1) == b"\n\n"
         ci.send_signal(signal.SIGTERM)
         ci.communicate()
-    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 7)
+    assert (ci.returncode, still_running(tmp_path), len(lines(tmp_path / "calls"))) == (143, [], 8)
 
 
 def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:

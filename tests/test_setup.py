@@ -9,10 +9,13 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
+import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from tests.tidy_rules import Tree
 
@@ -116,7 +119,7 @@ def tiny(tmp_path: Path) -> Path:
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(text)
     (root / ".ci").mkdir()
-    for path in (".ci/setup", "Makefile"):
+    for path in (".ci/setup", ".ci/constraints.txt", "Makefile"):
         shutil.copy(ROOT / path, root / path)
     return root
 
@@ -158,6 +161,39 @@ def test_what_has_changed_is_made_again(machine: Machine, tiny: Path) -> None:
     activated = f"{moved}/.venv/bin:{machine.bin}"
     assert machine.set_up(moved, PATH=activated)[1][-1] == "set-up: done"
     assert works(machine, moved)
+
+
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+def test_each_dependency_has_a_pin_within_its_bounds_up_to_python_3_14(python: str) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    lines = [Requirement(line) for line in (ROOT / ".ci/constraints.txt").read_text().splitlines() if line[0] != "#"]
+    on = {"python_version": python, "python_full_version": f"{python}.5"}
+    pins = {pin.name: str(pin.specifier).removeprefix("==") for pin in lines if pin.marker.evaluate(on)}
+    if python == "3.15":
+        assert not pins
+        return
+    for needed in map(Requirement, [*project["dependencies"], *extras["dev"], *extras["docs"]]):
+        assert needed.name in pins and pins[needed.name] in needed.specifier, f"{needed}: run `make pins`"
+
+
+@pytest.mark.slow
+def test_the_pinned_version_is_installed_also_after_the_pin_has_changed(machine: Machine, tiny: Path) -> None:
+    (index := tiny.parent / "index").mkdir()
+    for version in (1, 2, 3):
+        files = {
+            "METADATA": f"Metadata-Version: 2.1\nName: dep\nVersion: {version}",
+            "WHEEL": "Wheel-Version: 1.0",
+            "RECORD": "",
+        }
+        with zipfile.ZipFile(index / f"dep-{version}-py3-none-any.whl", "w") as wheel:
+            for name, text in files.items():
+                wheel.writestr(f"dep-{version}.dist-info/{name}", text)
+    (tiny / "needs.txt").write_text("dep")
+    for version in (1, 2):
+        (tiny / ".ci/constraints.txt").write_text(f"dep=={version}")
+        assert machine.set_up(tiny, PIP_NO_INDEX="1", PIP_FIND_LINKS=str(index))[0] == 0
+        assert any(tiny.glob(f".venv/lib/*/site-packages/dep-{version}.dist-info"))
 
 
 @pytest.mark.slow
