@@ -21,6 +21,7 @@ FALLBACK_S = 0.1
 """If a lookup has taken this long, callers use the last answer."""
 NEXT_ADDRESS_S = 0.25
 """If a connection to one address of a host takes longer, the next address is tried beside it (RFC 8305)."""
+_NO_ADDRESS = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 
 @dataclass
@@ -60,11 +61,21 @@ class Resolver:
             )
         return name.ips
 
+    def note_on(self, host: str) -> str:
+        """What to append to an error if the host's address may be outdated; otherwise ""."""
+        name = self._names.get(host)
+        if name is None or not name.ips or (not name.failure and name.done is None):
+            return ""
+        return (
+            f" (at its last known address; the DNS lookup {f'failed: {name.failure}' if name.failure else 'is slow'})"
+        )
+
 
 async def _look_up(host: str, name: _Name, done: trio.Event) -> None:
     try:
         with trio.fail_after(LOOKUP_S):
             found = await trio.socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        name.failure = ""
         families: dict[int, list[str]] = {}
         for family, _, _, _, (ip, *rest) in found:
             families.setdefault(family, []).append(f"{ip}%{rest[2]!s}" if rest[2:] and rest[2] else str(ip))
@@ -73,7 +84,7 @@ async def _look_up(host: str, name: _Name, done: trio.Event) -> None:
         name.failure, name.is_unknown = f"no answer in {LOOKUP_S:g} s", False
     except (OSError, ValueError) as error:  # ValueError: the text cannot be a host name
         name.failure = str(error)
-        name.is_unknown = not isinstance(error, OSError) or error.errno == socket.EAI_NONAME
+        name.is_unknown = not isinstance(error, OSError) or error.errno in _NO_ADDRESS
         if name.is_unknown:  # its last address may belong to another host by now
             name.ips = ()
     finally:

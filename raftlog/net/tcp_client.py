@@ -207,7 +207,9 @@ class TcpTransport:
         except OSError as error:
             link.failures += 1
             if link.failures == UNREACHED_TOLD:
-                self._troubles(f"peer {peer} at {where} can't be reached: {error}")
+                self._troubles(
+                    f"peer {peer} at {where} can't be reached: {error}{self._resolver.note_on(link.address[0])}"
+                )
             link.redials = 0 if isinstance(error, TimeoutError | WrongCertificate) else link.redials
             if link.redials:
                 link.redials -= 1
@@ -411,6 +413,8 @@ class _Connection:
         for number, call in [(number, call) for number, call in self.calls.items() if call.deadline <= now]:
             unsent = number in self.unsent
             until = self._heard + call.timeout_s if unsent else self._busy + max(call.timeout_s, MOVING_S)
+            if self.is_resolving and self.gid is None:  # a question about this very peer: no other one can answer it
+                until = now + call.timeout_s
             if until > now and not call.firm:
                 call.deadline = until
                 continue
@@ -503,8 +507,6 @@ class TcpRpcClient:
         self._cluster = cluster_id
         self._routes = routes or {}
         self._resolver = Resolver(self.start_soon)
-        self._id = b""
-        """See `Hello.client`."""
         self._numbers = count(1)
         self._connections: dict[tuple[str, int | None], _Connection] = {}
         self._others: list[TcpRpcClient] = []
@@ -582,6 +584,10 @@ class TcpRpcClient:
         self.start_soon(partial(self._serve, connection))
         return connection
 
+    def _id_for(self, connection: _Connection) -> bytes:
+        """See `Hello.client`."""
+        return b""
+
     def _all(self) -> Iterable[_Connection]:
         return self._connections.values()
 
@@ -623,7 +629,7 @@ class TcpRpcClient:
 
     async def _serve(self, connection: _Connection) -> None:
         """Connect, then send and receive until the connection breaks."""
-        why = "the client is closed"
+        why, note = "the client is closed", ""
         failure: Callable[[str], CallFailed] | None = None
         try:
             with connection.scope:
@@ -631,7 +637,10 @@ class TcpRpcClient:
                 connection.is_resolving = True
                 ips = await self._resolver.resolve(address[0])
                 connection.is_resolving = False
-                hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id)
+                if connection.gid is None:  # see `end_late`
+                    connection.heard(trio.current_time(), busy=False)
+                note = self._resolver.note_on(address[0])
+                hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id_for(connection))
                 stream, welcome = await dial(address, hello, self._token, ips)
                 cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster
@@ -647,7 +656,7 @@ class TcpRpcClient:
         except WrongCertificate as error:
             why, failure = str(error), Untrusted
         except (OSError, ValueError) as error:
-            why = str(error) or type(error).__name__
+            why = (str(error) or type(error).__name__) + note
         except Exception as error:  # tidy: the calls of this connection are told, and the next one makes a new one
             why = f"the connection has failed: {error!r}"
             raise

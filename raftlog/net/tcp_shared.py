@@ -158,7 +158,7 @@ class Wire:
             result = work(*args)
             self._is_torn = False
         except (OSError, trio.BrokenResourceError) as error:
-            self.why = f"the connection was lost: {error}"
+            self.why = f"{CLOSED if isinstance(error, ConnectionError) else 'the connection was lost'}: {error}"
             if isinstance(error, OSError) and error.errno is None:  # not of the socket, but of a signal handler
                 raise
         except CodecError as error:
@@ -283,7 +283,7 @@ class SharedRpcClient(TcpRpcClient):
 
     async def __aenter__(self) -> TcpRpcClient:
         self.wires, self.copies, self.now = {}, set(), trio.lowlevel.current_clock().current_time
-        self._id = os.urandom(8)
+        self._ids: dict[Peer, bytes] = {}
         self._missed: set[Peer] = set()
         self._full_until: dict[Peer, float] = {}
         return await super().__aenter__()
@@ -326,6 +326,13 @@ class SharedRpcClient(TcpRpcClient):
             newest = self._dial(address, gid)
         return newest if mine is None else mine.connection
 
+    def _id_for(self, connection: _Connection) -> bytes:
+        """A first connection gets a new id. The peer may still count one that was given up, and take this for a spare."""
+        peer = connection.address, connection.gid
+        if all(wire.why or wire.connection.closed for wire in self.wires.get(peer, ())):
+            self._ids[peer] = os.urandom(8)
+        return self._ids[peer]
+
     def _all(self) -> Iterable[_Connection]:
         return [*super()._all(), *(wire.connection for wires in self.wires.values() for wire in wires)]
 
@@ -347,7 +354,7 @@ class SharedRpcClient(TcpRpcClient):
         if connection.stream is None:
             self._full_until[peer] = self.now() + FULL_S if self.wires.get(peer) else -inf
             return
-        if connection.why == CLOSED:  # a full peer closes spare connections, and leaves the last one
+        if connection.why.startswith(CLOSED):  # a full peer closes spare connections, and leaves the last one
             return
         for wire in self.wires.get(peer, ()):  # if the link is silent, each would take seconds to find that out
             if not wire.holder and wire.take(self):

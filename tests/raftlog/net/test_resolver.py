@@ -53,8 +53,19 @@ async def test_calls_share_a_slow_lookup_and_say_that_they_wait_for_it(world, dn
         call = partial(rpc.call, "server:7000", 1, [])
         with pytest.raises(CallFailed, match="DNS lookup"):
             await call(gid=GID, timeout_s=1)
-        assert await call(timeout_s=5) == await call(gid=GID) == "here"
+        assert await call(timeout_s=1) == "here"  # `status` asks like this, and waits for the lookup
+        assert await call(gid=GID) == "here"
     assert dns.lookups == 1
+
+
+async def test_an_error_says_that_the_address_may_be_outdated(world, dns):
+    world.host("server")
+    async with TcpRpcClient() as rpc:
+        for error in (None, socket.EAI_AGAIN, None):
+            dns.error = error
+            with pytest.raises(CallFailed) as failed:
+                await rpc.call("server:7000", 1, [])
+            assert ("DNS" in str(failed.value)) == bool(dns.error)
 
 
 @pytest.mark.parametrize(("delay_s", "error"), [(5, None), (1000, None), (0, socket.EAI_AGAIN)])

@@ -24,6 +24,7 @@ from shardkv.client.session import WINDOW, ShardSession
 from shardkv.protocol import Put, Transact, encode_command
 from shardkv.raftlog.codec import dumps, dumps_plain
 from shardkv.raftlog.net import tcp_shared
+from shardkv.raftlog.net.client_connection import ClientConnection
 from shardkv.raftlog.net.frames import encode_request
 from shardkv.raftlog.net.server_limits import ServerLimits
 from shardkv.tools.sim.cluster import start_cluster
@@ -251,7 +252,10 @@ def test_the_free_connections_to_a_peer_end_with_one_that_is_silent(cluster, pat
         assert kv.put("k", b"v") == 2
 
 
-def test_a_client_that_loses_a_spare_connection_keeps_its_other_one(patient):
+@pytest.mark.parametrize("unread", [b"", b"\0"], ids=["closed", "reset"])
+def test_a_client_that_loses_a_spare_connection_keeps_its_other_one(patient, monkeypatch, unread):
+    close = ClientConnection.close_spare
+    monkeypatch.setattr(ClientConnection, "close_spare", lambda self: (spare.socket.send(unread), close(self)))
     cluster = Faulty(limits=ServerLimits(clients_max=2))
     try:
         with in_threads(cluster.address, deadline_s=LIMIT_S) as kv:
@@ -267,6 +271,15 @@ def test_a_client_that_loses_a_spare_connection_keeps_its_other_one(patient):
                 assert spare.why and not kept.why
     finally:
         cluster.end()
+
+
+def test_a_client_that_has_given_up_its_connection_comes_back_under_a_new_id(cluster, patient):
+    with in_threads(cluster.address, deadline_s=LIMIT_S) as kv:
+        ready(kv)
+        (wire,) = wires_of(kv.client)
+        before, wire.why = wire.rpc._ids[wire.peer], "it is silent"
+        kv.get("k")
+        assert wire.rpc._ids[wire.peer] != before
 
 
 def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patient, monkeypatch):
