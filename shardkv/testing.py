@@ -10,6 +10,10 @@ The fixtures are there as soon as shardkv is installed, without an import:
     shardkv_cluster    starts a cluster of real processes, a `ProcessCluster`, which ends with the test; with your own state
                        machine it is a `ProcessGroup`
 
+For a function that writes files:
+
+    check_crashes      cut the power at each of its file calls, and check each state that the disk can be left in
+
 In a simulated network:
 
     World              makes hosts, injects faults, and runs a test
@@ -76,6 +80,7 @@ from shardkv.tools.sim.group import SimGroup, start_group
 from shardkv.tools.sim.network import NetConditions
 from shardkv.tools.sim.world import Simulation, SimWorld
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, Network, NotSimulated, World
+from shardkv.tools.simnet.one_call import check_crashes
 
 __all__ = [
     "AppendModel",
@@ -115,6 +120,7 @@ __all__ = [
     "Workload",
     "World",
     "WriteTxn",
+    "check_crashes",
     "check_history",
     "check_machine",
     "check_peers",

@@ -68,7 +68,7 @@ def test_its_crash_test_fails_if_the_peer_does_not_come_back(tmp_path: Path) -> 
 def test_its_note_gets_lost_without_the_sync(tmp_path: Path) -> None:
     (tmp_path / "test_note.py").write_text(saved("test_note.py").replace("os.fsync(file.fileno())", "pass"))
     said = shell_in(tmp_path).run("pytest test_note.py", code=1)
-    assert "1 failed" in said and "assert '' in ('old'," in said and "--sim-points" in said, said
+    assert "1 failed" in said and "assert '' in ['old'," in said and "LOST  write note.new" in said, said
 
 
 def test_the_body_of_its_crash_test_is_short() -> None:

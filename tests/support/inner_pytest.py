@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.testing import NotSimulated, World
+from shardkv.testing import HostCrashed, NotSimulated, World
 from shardkv.tools.simnet.sweep import Ending, Sweep
 from tests.tools.installed import WITHOUT_HYPOTHESIS
 
@@ -35,6 +35,8 @@ def played(play, test, *args, seed=1):
         world.run(test, world, *args)
     except (AssertionError, NotSimulated) as error:
         return Ending(str(error) or "fails")
+    except HostCrashed as error:
+        return Ending.of(error)
     finally:
         world.close()
     return Ending()

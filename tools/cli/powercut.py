@@ -21,6 +21,8 @@ from shardkv.user_files import write_private
 if TYPE_CHECKING:
     from shardkv.tools.powercut.campaign import Recorded, Report
 
+WITHIN_REACH = 100_000
+"""So many states can be checked in an hour or two."""
 SHOWN = 3
 """How many failures are shown to a person. Each of them says something else."""
 
@@ -49,8 +51,8 @@ def powercut(
     \b
     Example: shardkv powercut --check "python check.py" -- python save.py
     Exit codes: 0 all states are right, 1 some are wrong, 2 the check fails without a power cut, 3 nothing can be recorded.
-    --json: target seed steps candidates looked distinct recovered kinds covered seconds failures; a failure has state wrong
-    owed lost kept check.
+    --json: target seed steps candidates looked distinct recovered kinds covered seconds failures points complete; a failure
+    has state wrong owed lost kept check.
     """
     from shardkv.tools.powercut.campaign import campaign
     from shardkv.tools.powercut.program import CheckFails, record_program
@@ -92,6 +94,8 @@ def progress(wanted: int) -> Any:
 
 
 def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None:
+    from shardkv.tools.powercut.campaign import combinations
+
     row = report.as_json()
     for failure in row["failures"]:
         printed = Path(failure["kept"]).parent / "printed"
@@ -100,9 +104,18 @@ def _tell(recorded: Recorded, report: Report, check: str, as_json: bool) -> None
     if as_json:
         put_out(row)
         return
-    every = "all" if report.looked == report.candidates else "of more"
-    result = f"{len(report.failures)} are wrong" if report.failures else "all are right"
-    click.echo(f"{report.recovered} states that a power cut may leave ({every}): {result}; {report.seconds:.0f} s")
+    every = "all" if report.complete else "a sample"
+    result = (
+        f"{len(report.failures)} are wrong"
+        if report.failures
+        else "all are right"
+        if report.complete
+        else "none is wrong"
+    )
+    tried = f"{report.recovered} states that a power cut may leave at {report.points} points"
+    click.echo(f"{tried} ({every}): {result}; {report.seconds:.0f} s")
+    if not report.complete and not report.failures and (needed := combinations(recorded.recording, WITHIN_REACH)):
+        click.echo(f"--states {sum(needed.values())} tries all of them")
     for line in failure_lines(row["failures"], "printed by then", "check"):
         click.echo(line)
 

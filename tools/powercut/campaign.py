@@ -8,9 +8,10 @@ A state is named by the step of the recording at which the power was cut, and by
     only N       nothing but that one
     torn N       everything, but of the write in progress only its first N sectors
     mixed N      a version of each thing by chance: any order of the writes between two syncs
+    every N      combination N of the versions of all things; tried last, and only if all combinations fit into the limit
 
-The last five kinds are tried where most is at stake: before a sync ends, while a write is in progress, and when the program
-tells somebody something. A seed decides the order of the states. Equal states are checked once.
+All kinds but the first are tried where most is at stake: before a sync ends, while a write is in progress, when the
+program tells somebody something, and at its end. A seed decides the order of the states. Equal states are checked once.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from itertools import islice, zip_longest
+from math import prod
 from pathlib import Path
 from random import Random
 from time import monotonic
@@ -134,7 +136,7 @@ MIXED_PER_CUT = 8
 PREFIXES_PER_TURN = 6
 """See `planned`."""
 
-_NAME = re.compile(r"(\d+):(all|none|lost|only|torn|mixed)(?::(\d+))?")
+_NAME = re.compile(r"(\d+):(all|none|lost|only|torn|mixed|every)(?::(\d+))?")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -153,7 +155,9 @@ class Survivors:
         """The inverse of `str`. `ValueError` says what is wrong."""
         found = _NAME.fullmatch(text)
         if found is None:
-            raise ValueError(f"{text!r} names no state: it is CUT:all, CUT:none or CUT:lost|only|torn|mixed:NUMBER")
+            raise ValueError(
+                f"{text!r} names no state: it is CUT:all, CUT:none or CUT:lost|only|torn|mixed|every:NUMBER"
+            )
         return cls(int(found[1]), found[2], int(found[3] or 0))
 
     def choice(self, disk: Disk, recording: Recording, seed: int) -> Choice:
@@ -174,6 +178,11 @@ class Survivors:
             case "torn":
                 written = disk.atoms_of_call(recording.steps[self.cut - 1].call)
                 return dict(list(written.items())[self.number :])
+            case "every":
+                choice, rest = {}, self.number
+                for atom, newest in atoms.items():
+                    rest, choice[atom] = divmod(rest, newest + 1)
+                return choice
             case _:
                 rng = Random(f"{seed}/{self.cut}/{self.number}")
                 share = rng.choice((0.1, 0.5, 0.9))
@@ -197,14 +206,36 @@ def _is_moment(step: Step) -> bool:
             return False
 
 
+def _is_barrier(step: Step) -> bool:
+    """It makes something durable."""
+    return step.moment is END and isinstance(step.action, Sync | Write) and _is_moment(step)
+
+
+def combinations(recording: Recording, most: int) -> dict[int, int]:
+    """The cuts that together have every state, each with its number of combinations. Empty if those are more than `most`.
+
+    A write only adds to the states that are possible. So it is enough to cut before each step that makes something durable
+    or tells somebody something, and at the end.
+    """
+    disk, found, total = Disk(), {}, 0
+    for at, step in enumerate((*recording.steps, None)):
+        is_due = step is None or _is_barrier(step) or (isinstance(step.action, Mark | Talk) and _is_moment(step))
+        if at >= recording.before and is_due:
+            found[at] = prod(newest + 1 for newest in disk.atoms().values())
+            if (total := total + found[at]) > most:
+                return {}
+        if step is not None:
+            disk.take(step)
+    return found
+
+
 def candidates(recording: Recording) -> Iterator[Survivors]:
     """Every state that is worth a look, in the order of the recording."""
     disk = Disk()
     for step in recording.steps[: recording.before]:
         disk.take(step)
     for at, step in enumerate(recording.steps[recording.before :], recording.before):
-        barrier = step.moment is END and isinstance(step.action, Sync | Write) and _is_moment(step)
-        if barrier:
+        if _is_barrier(step):
             yield from _around(at, disk)
         disk.take(step)
         following = recording.steps[at + 1 : at + 2]
@@ -216,6 +247,7 @@ def candidates(recording: Recording) -> Iterator[Survivors]:
             yield from (Survivors(at + 1, "torn", n) for n in range(1, len(disk.atoms_of_call(step.call))))
         if isinstance(step.action, Mark | Talk):
             yield from _around(at + 1, disk)
+    yield from _around(len(recording.steps), disk)
 
 
 def _around(cut: int, disk: Disk) -> Iterator[Survivors]:
@@ -295,7 +327,8 @@ class Failure:
 class Report:
     """How a campaign went. `candidates` counts the states there are, by kind, and `looked` those that were made; many are
     equal. `distinct` counts them by their contents (`kinds`: the same by the kind that was first), `recovered` also by what
-    was owed. `covered` is what the program did."""
+    was owed. `covered` is what the program did. `points` counts the cuts that were looked at. It is `complete` if every state
+    of the model was tried."""
 
     target: str
     seed: int
@@ -308,6 +341,8 @@ class Report:
     covered: dict[str, int] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     seconds: float = 0.0
+    points: int = 0
+    complete: bool = False
 
     def as_json(self) -> dict[str, Any]:
         """For `--json`."""
@@ -329,14 +364,19 @@ def campaign(
     recording = recorded.recording
     covered, stakes = _along(recorded)
     plan = planned(recording, seed, stakes)
-    report = Report(recorded.target, seed, len(recording.steps), _by_kind(plan), covered=covered)
+    every = combinations(recording, states)
+    rest = [Survivors(cut, "every", number) for cut, count in every.items() for number in range(count)]
+    report = Report(recorded.target, seed, len(recording.steps), _by_kind(plan + rest), covered=covered)
     seen: set[tuple[str, str]] = set()
     contents: set[str] = set()
-    left = iter(plan)
+    cuts: set[int] = set()
     with recoverers(recorded.make_check, recording.root, jobs) as working:
-        while len(contents) < states and (batch := list(islice(left, max(64, states - len(contents))))):
-            work = _Batch(recording, recorded.make_witness(), seed, report, keep, working)
-            work.run(sorted(batch), seen, contents, lambda: told(len(contents)))
+        for left in (iter(plan), iter(rest)):
+            while (every or len(contents) < states) and (batch := list(islice(left, max(64, states - len(contents))))):
+                work = _Batch(recording, recorded.make_witness(), seed, report, keep, working)
+                work.run(sorted(batch), seen, contents, lambda: told(len(contents)))
+                cuts.update(state.cut for state in batch)
+    report.points, report.complete = len(cuts), bool(every)
     report.distinct = len(contents)
     report.failures.sort(key=lambda failure: Survivors.parse(failure.state))
     report.seconds = round(monotonic() - began, 2)

@@ -76,7 +76,7 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "sim_sweep(*hosts, recovery=False, most=500): play a test in a simulated network again for each crash point",
+        "sim_sweep(*hosts, recovery=False, most=500, runs=None): run a simulated test for each crash point and disk state",
     )
 
 

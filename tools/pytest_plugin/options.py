@@ -41,10 +41,10 @@ def seed_range(text: str) -> range:
 
 def crash_points(text: str) -> str:
     """Check a choice of crash points. The losses are those of `shardkv.tools.simnet.disk`, which must not be imported yet."""
-    cut = "[1-9][0-9]*:(lost|kept|torn[123])"
+    cut = "[1-9][0-9]*:(lost|kept|torn[123]|state[1-9][0-9]*)"
     if not re.fullmatch(f"all|none|{cut}(,{cut})?", text):
         raise ArgumentTypeError(
-            f"{text!r} is not all, none, or a point with lost, kept or torn1 to torn3, like 17:lost"
+            f"{text!r} is not all, none, or a point with lost, kept, stateN or torn1 to torn3, like 17:lost"
         )
     return text
 

@@ -53,4 +53,5 @@ def _ending(raised: Any, report: pytest.TestReport) -> Ending:
     if raised is not None and raised.errisinstance(pytest.skip.Exception):
         return Ending(skipped=True)
     text = (str(report.longrepr) if raised is None else raised.exconly(tryshort=True)).strip() or "failed"
-    return Ending(text.splitlines()[0], stops=text.startswith("Failed: Timeout"))  # pytest-timeout strikes only once
+    stops = text.startswith("Failed: Timeout")  # pytest-timeout strikes only once
+    return Ending(text.splitlines()[0], stops=stops, cause="" if raised is None else Ending.of(raised.value).cause)

@@ -6,7 +6,8 @@ So tracebacks, `xfail`, `--pdb` and `--sim-events` are about that one play.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+import sys
+from collections.abc import Generator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +18,16 @@ from shardkv.tools.pytest_plugin.options import given, spelled
 from shardkv.tools.pytest_plugin.replay import fails_softly, replay
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.sweep import Ending, Play, Sweep
+    from shardkv.tools.simnet.play import Play
+    from shardkv.tools.simnet.sweep import Cause, Ending
 
-MARKER = 'sim_sweep("host", ..., recovery=False, most=500)'
+MARKER = 'sim_sweep("host", ..., recovery=False, most=500, runs=None)'
 SUMMARY = "shardkv_sweep"
 """The attribute of a report that says what was tried. Workers send it along."""
+OWN_WORLD = (
+    "sim_sweep has tried no point: it cannot crash a `World()` that the test makes itself. "
+    "Use the fixture `world`, or remove the marker and call `check_crashes`."
+)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -35,29 +41,33 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
         problem = "sim_sweep needs the fixture `world`." if ours else ""
         verdict = Verdict("no point was tried: the test does not use the fixture `world`", problem)
     elif not _is_right(marker):
-        verdict = Verdict(problem=f"The marker is {MARKER}: names of hosts, and `most` is None or at least 1.")
+        verdict = Verdict(
+            problem=f"The marker is {MARKER}: names of hosts, and `most` and `runs` are None or at least 1."
+        )
     else:
         verdict = _swept(item, marker)
     state_of(item).verdict = verdict
 
 
 def _is_right(marker: Any) -> bool:
-    most = marker.kwargs.get("most")
+    limits = [marker.kwargs.get(name) for name in ("most", "runs")]
     return (
         all(isinstance(name, str) for name in marker.args)
-        and marker.kwargs.keys() <= {"recovery", "most"}
+        and marker.kwargs.keys() <= {"recovery", "most", "runs"}
         and isinstance(marker.kwargs.get("recovery", False), bool)
-        and (most is None or (type(most) is int and most > 0))
+        and all(limit is None or (type(limit) is int and limit > 0) for limit in limits)
     )
 
 
 def _swept(item: pytest.Item, marker: Any) -> Verdict:
-    from shardkv.tools.simnet.sweep import Cut, Play, Sweep
+    from shardkv.tools.simnet.play import Cut, Play
+    from shardkv.tools.simnet.sweep import Sweep
 
     state, points = state_of(item), given(item.config, "--sim-points")
     if points not in (None, "all"):
         parts = [cut.split(":") for cut in points.split(",") if cut != "none"]
         state.play = Play(marker.args, [Cut(int(number), loss) for number, loss in parts])
+        state.play.copies, state.play.alone = True, not parts
         return Verdict(f"{'only ' + points if parts else 'no point'} was tried, as asked for")
     sweep = Sweep(marker.args, **marker.kwargs)
     if points == "all":
@@ -65,25 +75,24 @@ def _swept(item: pytest.Item, marker: Any) -> Verdict:
     sweep.most_failures = item.config.getoption("maxfail", None) or sweep.most_failures
     failed: dict[Play, pytest.TestReport] = {}
     sweep.run(partial(_play_unreported, item, failed))
-    verdict = Verdict(sweep.summary(), sweep.problem, _failure_lines(item, sweep))
+    verdict = Verdict(sweep.summary(), sweep.problem, causes=sweep.causes())
     state.play = Play(marker.args)
     if sweep.failures and not sweep.problem:  # one that is expected must not hide one that is not
-        state.play = min((play for play, _ in sweep.failures), key=lambda play: not failed[play].failed)
+        state.play = min((play for play, _ in sweep.failures), key=lambda play: (not failed[play].failed, play.size()))
+        state.play.copies = True
         verdict.fails_in = str(failed[state.play].when)
     elif sweep.first.error or sweep.first.skipped:
         verdict.fails_in = str(next(iter(failed.values())).when)
-        verdict.failures = [f"in the first play: {sweep.first.error}"] if sweep.first.error else []
+        verdict.failures = [f"in the first run: {sweep.first.error}"] if sweep.first.error else []
     if sweep.is_sample:
-        verdict.summary += f"; for all: {spelled(item.config, '--sim-points')} all"
+        verdict.summary += f"; for all points: {spelled(item.config, '--sim-points')} all"
     return verdict
 
 
-def _failure_lines(item: pytest.Item, sweep: Sweep) -> list[str]:
+def _failure_lines(item: pytest.Item, causes: Sequence[Cause]) -> list[str]:
     lines = []
-    for play, ending in sweep.failures:
-        where = "; again ".join(point.where.strip() for point in play.struck)
-        lines += [f"{play}  {play.struck[0].host} crashes {where}", f"    {ending.error}"]
-        lines.append(f"    {command(item, play.seed, str(play))}")
+    for cause in causes:
+        lines += ["", *cause.lines(), f"  {command(item, cause.play.seed, str(cause.play))}"]
     return lines
 
 
@@ -95,10 +104,38 @@ def _play_unreported(item: pytest.Item, failed: dict[Play, pytest.TestReport], p
     return ending
 
 
+def _playing() -> Any:
+    """What the worlds of this process have in common. None if no test has imported them."""
+    return getattr(sys.modules.get("shardkv.tools.simnet.current"), "playing", None)
+
+
+def _of_check_crashes() -> str:
+    """What the calls of `check_crashes` in this test have tried. Under Hypothesis there are many."""
+    if (playing := _playing()) is None or not (calls := list(playing.summaries)):
+        return ""
+    playing.summaries.clear()
+    if len(calls) == 1:
+        return str(calls[0][0])
+    if partly := [summary for summary, is_whole in calls if not is_whole]:
+        return f"{len(calls)} sweeps, {len(partly)} of them incomplete; the last of these: {partly[-1]}"
+    return f"{len(calls)} sweeps, each of all points and disk states"
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, Any, None]:
+    """A test with the marker must not pass if its hosts are in a world that nobody sweeps."""
+    before = getattr(_playing(), "unswept", 0)
+    yield
+    if getattr(_playing(), "unswept", 0) != before and item.get_closest_marker("sim_sweep") and not uses(item, "world"):
+        state_of(item).verdict = Verdict(problem=OWN_WORLD)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, Any, None]:
     """Add what the sweep has found to the report of the last play."""
     outcome = yield
+    if call.when == "call" and outcome.excinfo is None and (summary := _of_check_crashes()):
+        setattr(outcome.get_result(), SUMMARY, summary)
     if (state := state_if_any(item)) is None or (verdict := state.verdict) is None or outcome.excinfo is not None:
         return
     report, play, problem = outcome.get_result(), state.play, ""
@@ -106,17 +143,21 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Generator[None, A
         problem = verdict.problem
         if play is not None and (missed := play.missed()):
             problem, verdict.summary = missed, verdict.summary if play.expected else "no point was tried"
-        setattr(report, SUMMARY, verdict.summary)
+        vars(report).setdefault(SUMMARY, verdict.summary)
     if report.when == verdict.fails_in and call.excinfo is None and not fails_softly(report):
-        problem = problem or "The same play has not passed before, and passes now: something outlives a play."
+        problem = problem or "The same run has failed before, and passes now: something outlives a run."
     if problem and not (report.failed and call.excinfo is not None):
         report.outcome, report.longrepr = "failed", problem
         vars(report).pop("wasxfail", None)
         problem = ""
     if report.failed:
         lines = [verdict.summary, *filter(None, [problem]), *verdict.failures]
-        if play is not None and call.excinfo is not None and call.excinfo.typename == "NotSimulated":
-            lines.append("The world of a sweep is strict. With `world.strict = False` its doubts are only warnings.")
+        if play is not None and state.world is not None:
+            if play.crashes or (play.folder and play.folder in report.longreprtext):
+                state.world._keep_folder()
+            lines += _failure_lines(item, verdict.causes) if verdict.causes else play.explanation()
+        if play is not None and call.excinfo is not None and getattr(call.excinfo.value, "_is_doubt", False):
+            lines.append("The world of a sweep is strict. With `world.strict = False` this is only a warning.")
         report.sections.append(("crash points", "\n".join(lines)))
 
 

@@ -8,7 +8,10 @@
     disk, files    what a crash leaves of a host's files: the model, and the real folder
     file_calls, name_calls, places, databases    what programs see of them
     moments  where a crash strikes, and how long a sync takes
-    sweep    a crash at each of these moments, one play after another
+    statements    the same for SQLite and LMDB
+    sweep, play, disk_states    a crash at each of these moments, with each state that it can leave
+    call_log, wrong_folder    which calls a crash has lost; checks that look in the wrong place
+    one_call `check_crashes`: a sweep of one function
     handles, leftovers, log_handlers    what is closed when a program ends
     doubts, module_state, own_code    why a crash may lose less than a real one
     virtual_time   the clock of a world

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -29,6 +30,12 @@ class _Playing:
     thread = 0
     dying = False
     """The running task is one of a dead host, which Python still lets do its `finally` blocks."""
+    unswept = 0
+    """How many worlds with hosts have run outside of a sweep."""
+
+    def __init__(self) -> None:
+        self.summaries: deque[tuple[str, bool]] = deque(maxlen=100_000)
+        """What each `check_crashes` has tried, and whether that was all. The pytest plugin takes them out."""
 
 
 playing = _Playing()
@@ -37,6 +44,9 @@ _this_thread = threading.get_ident
 
 class NotSimulated(RuntimeError):
     """The program did something that a simulated world cannot contain. The message says what to do instead."""
+
+    _is_doubt = False
+    """In a world that is not strict, it would be only a warning."""
 
 
 class HostDown(BaseException):

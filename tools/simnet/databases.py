@@ -1,7 +1,7 @@
 """SQLite and LMDB on simulated hosts. They write and sync in C, so their files are trusted: what they have committed stays.
 
-What is left to do here: to know their files, to close them when their program ends, to say if their syncing is switched off,
-and to let a crash fall between two of their transactions.
+What is left to do here: to know their files, to close them when their program ends, and to say if their syncing is switched
+off. `statements` lets a crash fall between two of their transactions.
 """
 
 from __future__ import annotations
@@ -9,24 +9,21 @@ from __future__ import annotations
 import gc
 import importlib
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from shardkv.tools.simnet.current import host_or_none, playing, this_host
 from shardkv.tools.simnet.places import note_written, place_of
 from shardkv.tools.simnet.redirects import with_metaclass
 from shardkv.tools.simnet.standins import answers_for
+from shardkv.tools.simnet.wrong_folder import looks_at
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
     from shardkv.tools.simnet.moments import Moments
 
-CALLS = frozenset({"execute", "executemany", "executescript", "commit", "__exit__"})
-"""The methods before which a crash may come."""
 TAKE_CALLBACKS = (
     "create_function",
     "create_collation",
@@ -47,8 +44,7 @@ def optional(name: str) -> Any:
 
 
 sqlite3, lmdb = optional("sqlite3"), optional("lmdb")
-_classes: dict[str, tuple[type, ...]] = {}
-"""Whose methods are watched, by the name of the database."""
+real_execute = sqlite3 and sqlite3.Cursor.execute
 
 
 def _keeps(host: Host, file: str, *others: str, writes: bool = True) -> None:
@@ -57,6 +53,8 @@ def _keeps(host: Host, file: str, *others: str, writes: bool = True) -> None:
     if writes:
         note_written(host, place)
     if folder is not None:
+        if folder is host._disk and (play := host._world._sweep) is not None:
+            play.relative_paths.changed(host, place.path)
         folder.trust([place_of(host, os.path.realpath(each)).path for each in ((file, *others) if writes else others)])
 
 
@@ -64,7 +62,6 @@ def _opened(host: Host, database: Any, close: Any) -> None:
     if host._disk is not None:
         host._handles.databases[database] = close
         host._moments.uses_files = True
-        watch(host)
 
 
 # --- SQLite --------------------------------------------------------------------------------------------------------------
@@ -73,7 +70,7 @@ def _opened(host: Host, database: Any, close: Any) -> None:
 def _pragma(connection: Any, text: str) -> list[Any]:
     cursor = sqlite3.Cursor(connection)
     cursor.row_factory = None
-    rows: list[Any] = cursor.execute(f"PRAGMA {text}").fetchall()
+    rows: list[Any] = real_execute(cursor, f"PRAGMA {text}").fetchall()
     return [[os.fsdecode(value) if isinstance(value, bytes) else value for value in row] for row in rows]
 
 
@@ -199,6 +196,7 @@ def _watched(factory: Any) -> Any:
 def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
     __tracebackhide__ = True
     this_host()
+    looks_at(host, args[0] if args else options.get("database"))
     if len(args) > 5:
         args = (*args[:5], _watched(args[5]), *args[6:])
     else:
@@ -215,7 +213,6 @@ def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
 
 if sqlite3 is not None:
     _Connection = type("Connection", (_Watched, sqlite3.Connection), {"__module__": "sqlite3"})
-    _classes["SQLite"] = (sqlite3.Connection, sqlite3.Cursor)
     answers_for(sqlite3.connect, _connect)
 
 
@@ -230,6 +227,7 @@ class _Opens(type):
         if (host := host_or_none()) is None:
             return super().__call__(*args, **options)
         this_host()
+        looks_at(host, args[0] if args else options.get("path"))
         environment = super().__call__(*args, **options)
         flags, path = environment.flags(), environment.path()
         files = (f"{path}/data.mdb", f"{path}/lock.mdb") if flags["subdir"] else (path, f"{path}-lock")
@@ -240,53 +238,11 @@ class _Opens(type):
         return environment
 
 
-if lmdb is not None:
-    _classes["LMDB"] = (lmdb.Transaction,)
-
-
 @contextmanager
 def in_place() -> Iterator[None]:
     """New environments of LMDB are noticed, until the block ends. Their class stays the object that it is."""
     if lmdb is None:
         yield
         return
-    try:
-        with with_metaclass(lmdb.Environment, _Opens):
-            yield
-    finally:
-        watch(None)
-
-
-# --- crashes between transactions ------------------------------------------------------------------------------------------
-
-
-class _Watcher:
-    """A profiler for `sys.setprofile`: it is told of the calls of C methods, which cannot be replaced."""
-
-    def __init__(self, host: Host) -> None:
-        self._host = host
-        self._depth = 0
-        """A database cannot be closed while it calls back."""
-
-    def __call__(self, frame: FrameType, event: str, method: Any) -> None:
-        if event[1] != "_" or method.__name__ not in CALLS or frame.f_globals is globals():
-            return
-        for name, classes in _classes.items():
-            if isinstance(method.__self__, classes):
-                if event == "c_call" and not self._depth and host_or_none() is self._host and not playing.dying:
-                    call = "commit" if "_" in method.__name__ else method.__name__
-                    self._host._moments.about_to(f"in {call} of {name}")
-                self._depth += 1 if event == "c_call" else -1
-
-
-def watch(host: Host | None) -> None:
-    """This host runs now. Its calls are watched only while a crash waits for it, and if no other profiler runs."""
-    profiler = sys.getprofile()
-    is_free = profiler is None or isinstance(profiler, _Watcher)
-    if host is not None and host._handles.databases and host._moments.watched:
-        if is_free:
-            sys.setprofile(_Watcher(host))
-        else:
-            host._moments.no_point("calls of databases under a profiler")
-    elif is_free and profiler is not None:
-        sys.setprofile(None)
+    with with_metaclass(lmdb.Environment, _Opens):
+        yield

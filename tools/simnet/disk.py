@@ -1,7 +1,8 @@
 """The disk of a simulated host: what programs see now, and what a crash may leave of it. No I/O.
 
 The rules are those of `shardkv.tools.powercut.disk`, which lists all states of a finished recording. This model runs beside
-a program for as long as it likes, so it keeps only what is not durable yet, and draws one state. It differs in three ways:
+a program for as long as it likes, so it keeps only what is not durable yet, and draws one state; `disk_states` lists
+them all. It differs in three ways:
 
 * A sync can fail. As on Linux, the pages count as written then: no later sync stores them, unless they are changed again.
 * A write that makes a file longer may end at any sector.
@@ -11,7 +12,7 @@ a program for as long as it likes, so it keeps only what is not durable yet, and
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
@@ -21,6 +22,8 @@ from shardkv.tools.powercut.disk import SECTOR_BYTES
 PAGE_BYTES = 4096
 VERSIONS = 8
 """How many older versions of a page or of a length are kept: the durable one, and the latest."""
+SWEPT_VERSIONS = 128
+"""The same in a sweep."""
 TORN_PAGES = 64
 """If more pages of a file are not synced, each is lost or kept as a whole."""
 TEARS = 8
@@ -36,8 +39,8 @@ LOSSES = {
     "torn2": (A_PART, A_PART),
     "torn3": (A_PART, ""),
 }
-"""The crashes of a sweep: how much they leave of the names that are not synced, and of the bytes. With the last one, each of
-several files has its own luck."""
+"""Crashes with a fixed name: how much they leave of the names that are not synced, and of the bytes. With the last one,
+each of several files has its own luck."""
 
 
 @dataclass(eq=False)
@@ -51,17 +54,31 @@ class File:
     mode: int = 0o644
     time_s: float = 0.0
     """With `mode`: what it had when it lost a name."""
+    most_versions: int = VERSIONS
+    forgot: bool = False
+    """Since its last sync it has had more versions than that."""
     _older: dict[int, list[bytes]] = field(default_factory=dict)
     """The earlier versions of the pages that are not synced. The first is the durable one."""
     _sizes: list[int] = field(default_factory=list)
     _failed: dict[int, list[bytes]] = field(default_factory=dict)
     """The same for the pages whose sync has failed."""
 
+    def _keep(self, versions: list[bytes] | list[int], version: bytes | int) -> None:
+        versions.append(version)  # type: ignore[arg-type]
+        if len(versions) > self.most_versions:
+            del versions[1]
+            self.forgot = True
+
+    def read(self, begin: int, end: int) -> bytes:
+        """These bytes of one page, as far as the file reaches."""
+        (number, at), count = divmod(begin, PAGE_BYTES), max(min(end, self.size_bytes) - begin, 0)
+        return self.pages.get(number, b"")[at : at + count].ljust(count, b"\0")
+
     def _put(self, number: int, page: bytes) -> None:
         versions = self._older.get(number)
         if versions is None:
             versions = self._older[number] = self._failed.pop(number, [])
-        _keep(versions, self.pages.get(number, b""))
+        self._keep(versions, self.pages.get(number, b""))
         self.pages[number] = page
 
     def write(self, offset: int, data: bytes, *, synced: bool = False) -> None:
@@ -87,13 +104,14 @@ class File:
                 if len(page) > (kept := max(size_bytes - number * PAGE_BYTES, 0)):
                     self._put(number, page[:kept])
         if size_bytes != self.size_bytes:
-            _keep(self._sizes, self.size_bytes)
+            self._keep(self._sizes, self.size_bytes)
             self.size_bytes = size_bytes
 
     def sync(self) -> None:
         """Its bytes and its length are durable."""
         self._older.clear()
         self._sizes.clear()
+        self.forgot = self.forgot and bool(self._failed)
 
     def is_synced(self) -> bool:
         """Whether a crash leaves it as it is."""
@@ -104,17 +122,21 @@ class File:
         self._failed.update(self._older)
         self._older.clear()
 
-    def crash(self, rng: Random, how: str = "") -> list[int] | None:
-        """Keep all, nothing or a part of what is not durable: by chance, unless `how` says it. Returns the pages that differ
-        now; None if nothing does."""
-        older, sizes = {**self._failed, **self._older}, [*self._sizes, self.size_bytes]
+    def unsynced(self) -> tuple[dict[int, list[bytes]], list[int]]:
+        """The earlier versions of the pages that are not durable, and all its lengths. The durable ones come first."""
+        return {**self._failed, **self._older}, [*self._sizes, self.size_bytes]
+
+    def crash(self, rng: Random, how: str = "", left: tuple[int, dict[int, bytes]] | None = None) -> list[int] | None:
+        """Keep all, nothing or a part of what is not durable: by chance, unless `how` says it, or `left` has the length
+        and the pages. Returns the pages that differ now; None if nothing does."""
+        older, sizes = self.unsynced()
         self._failed.clear()
         self.sync()
         tries = TEARS if how == A_PART else 0
-        if (not older and len(sizes) == 1) or (how := how or rng.choice(HOW_MUCH)) == ALL:
+        if (not older and len(sizes) == 1) or (left is None and (how := how or rng.choice(HOW_MUCH)) == ALL):
             return None
         kept = sizes[-1], {number: self.pages.get(number, b"").rstrip(b"\0") for number in older}
-        left = self._left(older, sizes, rng, how)
+        left = left or self._left(older, sizes, rng, how)
         for _ in range(tries):
             if _trimmed(*left) not in (kept, _trimmed(*self._left(older, sizes, rng, NOTHING))):
                 break
@@ -143,12 +165,6 @@ class File:
 
 def _trimmed(size_bytes: int, pages: dict[int, bytes]) -> tuple[int, dict[int, bytes]]:
     return size_bytes, {number: page.rstrip(b"\0") for number, page in pages.items()}
-
-
-def _keep(versions: list[bytes] | list[int], version: bytes | int) -> None:
-    versions.append(version)  # type: ignore[arg-type]
-    if len(versions) > VERSIONS:
-        del versions[1]
 
 
 def _patched(page: bytes, at: int, part: bytes) -> bytes:
@@ -207,8 +223,10 @@ class Names:
 
     def __init__(self) -> None:
         self.root = Directory()
-        self._calls: dict[int, tuple[Change, ...]] = {}
-        self._count = 0
+        self.pending: dict[int, tuple[Change, ...]] = {}
+        """The calls that are not durable, by their numbers."""
+        self.count = 0
+        self._forgotten: set[Directory] = set()
         self._replaced: deque[tuple[int, int]] = deque()
         """Calls that took a name from a file, each with its number of pages."""
         self._replaced_pages = 0
@@ -219,67 +237,81 @@ class Names:
         """One call."""
         if isinstance(changes[-1].node, Directory) and changes[0].directory is not changes[-1].directory:
             changes = (self._moves, *changes)
-        self._count += 1
-        self._calls[self._count] = changes
+        self.count += 1
+        self.pending[self.count] = changes
         before = changes[-1].directory.names.get(changes[-1].name)
         for change in changes:
             change.apply(change.directory.names)
-            change.directory.pending[self._count] = None
+            change.directory.pending[self.count] = None
         if isinstance(before, File):
-            self._replaced.append((self._count, len(before.pages) + 1))
+            self._replaced.append((self.count, len(before.pages) + 1))
             self._replaced_pages += len(before.pages) + 1
             while self._replaced_pages > REPLACED_PAGES and len(self._replaced) > 2:
                 call, pages = self._replaced.popleft()
                 self._replaced_pages -= pages
+                self._forgotten.update(change.directory for change in self.pending.get(call, ()))
                 self._store([call])
+
+    @property
+    def forgot(self) -> bool:
+        """Whether a call counts as durable only because of `REPLACED_PAGES`."""
+        return bool(self._forgotten)
 
     def sync(self, directory: Directory, name: str | None = None) -> None:
         """All names of a directory are durable, or this one."""
         calls = list(directory.pending)
+        if name is None:
+            self._forgotten.discard(directory)
         self._store(calls if name is None else [call for call in calls if self._is_about(call, directory, name)])
 
     def sync_all(self) -> None:
         """All names are durable."""
-        self._store(list(self._calls))
+        self._store(list(self.pending))
+        self._forgotten.clear()
 
     def is_synced(self, directory: Directory, name: str) -> bool:
         """Whether a crash leaves this name as it is."""
         return not any(self._is_about(call, directory, name) for call in directory.pending)
 
     def _is_about(self, call: int, directory: Directory, name: str) -> bool:
-        return any(change.directory is directory and change.name == name for change in self._calls[call])
+        return any(change.directory is directory and change.name == name for change in self.pending[call])
 
     def _store(self, calls: list[int]) -> None:
         """These calls are durable, and the earlier ones about the same names."""
-        chosen = {call for call in calls if call in self._calls}
-        names = {change[:2] for call in chosen for change in self._calls[call]}
+        chosen = {call for call in calls if call in self.pending}
+        names = {change[:2] for call in chosen for change in self.pending[call]}
         if any(call not in chosen for directory in {name[0] for name in names} for call in directory.pending):
             names, latest = set(), max(chosen)
-            for call in reversed([call for call in self._calls if call <= latest]):
-                about = {change[:2] for change in self._calls[call]}
+            for call in reversed([call for call in self.pending if call <= latest]):
+                about = {change[:2] for change in self.pending[call]}
                 if call in chosen or about & names:
                     chosen.add(call)
                     names |= about
         for call in sorted(chosen):
-            for change in self._calls.pop(call):
+            for change in self.pending.pop(call):
                 change.apply(change.directory.durable)
                 change.directory.pending.pop(call, None)
 
-    def crash(self, rng: Random, how: str = "") -> None:
-        """Keep all, none or some of the calls that are not durable: by chance, unless `how` says it."""
-        how = (how or rng.choice(HOW_MUCH)) if self._calls else ALL
-        calls, self._calls = self._calls, {}
+    def crash(self, rng: Random, how: str = "", losing: Collection[int] = ()) -> set[int]:
+        """Keep all, none or some of the calls that are not durable: by chance, unless `how` says it. Those at the positions
+        `losing` are lost in any case. Returns the numbers of the lost calls."""
+        self._forgotten.clear()
+        lost_calls = set()
+        how = (how or rng.choice(HOW_MUCH)) if self.pending else ALL
+        calls, self.pending = self.pending, {}
         lost: set[tuple[Directory, str]] = set()
-        for changes in calls.values():
+        for at, (call, changes) in enumerate(calls.items()):
             about = {change[:2] for change in changes}
-            if how == NOTHING or about & lost or (how == A_PART and rng.random() < 0.5):
+            if how == NOTHING or at in losing or about & lost or (how == A_PART and rng.random() < 0.5):
                 lost |= about
+                lost_calls.add(call)
             else:
                 for change in changes:
                     change.apply(change.directory.durable)
         for directory in {change.directory for changes in calls.values() for change in changes}:
             directory.names = dict(directory.durable)
             directory.pending.clear()
+        return lost_calls
 
     def walk(self, directory: Directory | None = None, prefix: str = "") -> Iterator[tuple[str, Node]]:
         """All that programs see, with its paths. A directory comes before what is in it."""

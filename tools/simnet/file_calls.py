@@ -17,13 +17,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from shardkv.tools.simnet.call_log import CallLog
 from shardkv.tools.simnet.current import host_or_none, this_host
 from shardkv.tools.simnet.disk import File, Node
 from shardkv.tools.simnet.files import Folder
-from shardkv.tools.simnet.places import DELETED, Place, note_read, note_written, place_of, real
+from shardkv.tools.simnet.places import DELETED, Place, note_read, note_scratch, note_written, place_of, real
 from shardkv.tools.simnet.sockets import FIRST_FD
 from shardkv.tools.simnet.standins import answers_for, of_descriptor
 from shardkv.tools.simnet.waiting import fail
+from shardkv.tools.simnet.wrong_folder import looks_at
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
@@ -40,14 +42,19 @@ _real_open: Callable[..., int] = real(os.open)
 _real_utime = real(os.utime)
 
 
-def about_to(host: Host, folder: Folder | None, call: str) -> bool:
+def about_to(host: Host, folder: Folder | None, call: str, *paths: str) -> bool:
     """A call is going to change something. A program of a dead host ends here, and so does one whose host crashes now.
     Returns whether it is a program's call on its own disk: only those meet faults."""
     this_host()
     if folder is None or folder is not host._disk:
         return False
-    host._moments.file_call(call)
+    host._moments.file_call(call, *paths)
     return True
+
+
+def _log(host: Host, folder: Folder | None) -> CallLog | None:
+    """The log whose last call is the one that runs now."""
+    return folder.log if folder is not None and folder is host._disk else None
 
 
 def touch(host: Host, what: int | str) -> None:
@@ -102,6 +109,7 @@ def _os_open(host: Host, path: Any, flags: int, mode: int = 0o777, *, dir_fd: in
     if not flags & WRITING or flags & os.O_PATH:
         if host._disk is not None:
             this_host()
+        looks_at(host, path, dir_fd)
         fd = _real_open(path, flags, mode, dir_fd=dir_fd)
         if host._disk is not None:
             host._handles.opened(fd, found := os.fstat(fd))
@@ -109,7 +117,9 @@ def _os_open(host: Host, path: Any, flags: int, mode: int = 0o777, *, dir_fd: in
                 note_read(host, place_of(host, fd))
         return fd
     folder, inside = place_of(host, path, dir_fd)
-    own = about_to(host, folder, "open")
+    if not flags & (os.O_TRUNC | os.O_EXCL | os.O_WRONLY):
+        looks_at(host, path, dir_fd)
+    own = about_to(host, folder, "open", inside)
     if folder is not None:
         folder.look_at(inside)
         node = folder.at(inside)
@@ -130,6 +140,7 @@ def _opened(host: Host, fd: int, flags: int) -> None:
     if host._disk is not None:
         host._handles.opened(fd, found)
     folder, path = place = place_of(host, fd)
+    note_scratch(host, place)
     note_written(host, place)
     if folder is None:
         return
@@ -141,6 +152,8 @@ def _opened(host: Host, fd: int, flags: int) -> None:
         touch(host, fd)
         named(host, place)
     elif isinstance(node, File) and flags & os.O_TRUNC:
+        if log := _log(host, folder):
+            log.resizes(node, 0)
         node.resize(0)
         _changed(host, fd, node)
 
@@ -151,6 +164,8 @@ def named(host: Host, place: Place) -> None:
     touch(host, f"{place.folder.path}/{place.path.rpartition('/')[0]}")
     if host._disk is None:
         place.folder.settle(place.path)
+    elif log := _log(host, place.folder):
+        log.named(place.folder._names.count)
 
 
 class _File(io.FileIO):
@@ -179,9 +194,11 @@ class _File(io.FileIO):
             return super().write(data)
         if host is not self._host:
             note_written(host, self._open.place)
-        if self._unreferenced:
-            host._moments.no_point("last writes of files that the program does not close")
-        own = not self._unreferenced and about_to(host, self._open.place.folder, "write")
+        folder, path = self._open.place
+        if self._unreferenced and folder is host._disk:
+            host._moments.no_point("the point before the last write of a file that the program does not close")
+            host._moments.log("write", path)
+        own = not self._unreferenced and about_to(host, folder, "write", path)
         return _write(host, self.fileno(), self._open, super().write, data, None, own=own)
 
     def truncate(self, size: int | None = None) -> int:
@@ -212,6 +229,8 @@ def _io_open(
     if is_wrong or len(set(mode)) != len(mode) or not set(mode) & set("wax+"):
         if host._disk is not None and not isinstance(file, int):
             note_read(host, place_of(host, file))
+        if opener is None:
+            looks_at(host, file)
         opened: Any = real_open(file, mode, buffering, encoding, errors, newline, closefd, opener)
     else:
         if buffering == 0 and "b" not in mode:
@@ -278,6 +297,8 @@ def _write(host: Host, fd: int, opened: _Open, write: Write, data: Any, offset: 
         data = data[: inside + folder.take_room(0 if inside else 1, len(data) - inside)]
     if size := write(data):
         file.write(offset, data[:size], synced=bool(opened.flags & os.O_DSYNC))
+        if log := _log(host, folder):
+            log.wrote(file, offset, data[:size])
         _changed(host, fd, file)
         if own and opened.flags & os.O_DSYNC:
             host._moments.synced()
@@ -289,7 +310,7 @@ def _write_to(host: Host, fd: int, write: Write, data: Any, offset: int | None =
     opened = _Open.of(host, fd)
     if not opened.place.path:  # a pipe or a terminal
         return write(data)
-    own = about_to(host, opened.place.folder, "write")
+    own = about_to(host, opened.place.folder, "write", opened.place.path)
     note_written(host, opened.place)
     return _write(host, fd, opened._replace(flags=opened.flags | flags), write, data, offset, own=own)
 
@@ -324,14 +345,17 @@ if hasattr(os, "pwritev"):
 def _resize(host: Host, fd: int, name: str, call: Callable[[], None], needs_bytes: int = 0) -> None:
     __tracebackhide__ = True
     opened = _Open.of(host, fd)
-    own, file = about_to(host, opened.place.folder, name), opened.file()
+    own, file = about_to(host, opened.place.folder, name, opened.place.path), opened.file()
     if own and file is not None and opened.place.folder is not None:
         more = max(needs_bytes - file.size_bytes, 0)
         opened.place.folder.take_room(more, more)
     call()
     note_written(host, opened.place)
     if file is not None:
-        file.resize(os.fstat(fd).st_size)
+        size_bytes = os.fstat(fd).st_size
+        if log := _log(host, opened.place.folder):
+            log.resizes(file, size_bytes)
+        file.resize(size_bytes)
         _changed(host, fd, file)
 
 
@@ -392,7 +416,7 @@ def _fsync(host: Host, call: Call, fd: Any) -> None:
     __tracebackhide__ = True
     opened = _Open.of(host, fd.fileno() if hasattr(fd, "fileno") else fd)
     folder, node = opened.place.folder, opened.node()
-    own = about_to(host, folder, call.__name__)
+    own = about_to(host, folder, call.__name__, opened.place.path)
     if folder is None:
         if opened.flags & WRITING:
             note_written(host, opened.place)

@@ -16,24 +16,26 @@ from pathlib import Path
 from random import Random
 from weakref import WeakValueDictionary
 
+from shardkv.tools.simnet.call_log import CallLog
 from shardkv.tools.simnet.current import for_real, refuse
-from shardkv.tools.simnet.disk import A_PART, LOSSES, PAGE_BYTES, Change, Directory, File, Link, Names, Node
-from shardkv.tools.simnet.seeds import sub_rng
+from shardkv.tools.simnet.disk import A_PART, ALL, LOSSES, PAGE_BYTES, Change, Directory, File, Link, Names, Node
+from shardkv.tools.simnet.disk_states import DiskState, Unsynced
 from shardkv.tools.simnet.waiting import fail
 
 
 class Folder:
     """A host's folder, and what of it is durable. Paths are relative to it, and lead through no symbolic link."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, most_versions: int) -> None:
         path.mkdir()
+        self._most_versions = most_versions
         self.path = path
         self.room_bytes: int | None = None
         """How much files may still grow, while the disk is full."""
         self.errors: tuple[str, Random] | None = None
         """While the disk has errors: whether "writes" or "syncs" fail, or both, and what chooses half of them."""
-        self.loss = ""
-        """One of `LOSSES`, if a sweep has chosen what crashes leave from now on."""
+        self.log: CallLog | None = None
+        """In a sweep: the calls of its programs since the last power cut, if there were any."""
         self._databases: set[str] = set()
         """The paths at which databases make and remove files."""
         self.load()
@@ -88,7 +90,7 @@ class Folder:
         if stat.S_ISDIR(found.st_mode):
             node = Directory(mode=stat.S_IMODE(found.st_mode))
         elif node is None:
-            node = Link(str((self.path / path).readlink())) if stat.S_ISLNK(found.st_mode) else File()
+            node = Link(str((self.path / path).readlink())) if stat.S_ISLNK(found.st_mode) else self._new_file()
         self._nameless.pop(found.st_ino, None)
         self._by_inode[found.st_ino] = node
         self._names.change(self._change(path, node))
@@ -96,7 +98,10 @@ class Folder:
 
     def made_nameless(self, inode: int) -> None:
         """A file was opened with O_TMPFILE."""
-        self._by_inode[inode] = self._nameless[inode] = File()
+        self._by_inode[inode] = self._nameless[inode] = self._new_file()
+
+    def _new_file(self) -> File:
+        return File(most_versions=self._most_versions)
 
     def before_removal(self, path: str) -> None:
         """This name is about to go. A crash may bring it back, so what only the real file knows is kept."""
@@ -123,6 +128,8 @@ class Folder:
         """A file's bytes, or a directory's names, are durable."""
         if isinstance(node, File):
             node.sync()
+            if self.log is not None:
+                self.log.synced(node)
         elif isinstance(node, Directory):
             self._names.sync(node)
 
@@ -156,6 +163,11 @@ class Folder:
         return taken
 
     # --- databases -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_databases(self) -> bool:
+        """Whether a database was opened here."""
+        return bool(self._databases)
 
     def trust(self, paths: list[str]) -> None:
         """A database keeps its files at these paths, its data in the first one. Opening it syncs nothing: data that a program
@@ -210,36 +222,62 @@ class Folder:
     def is_synced(self) -> bool:
         """Whether a crash would lose nothing."""
         files = (node for _, node in self._names.walk() if isinstance(node, File))
-        return not self._names._calls and all(file.is_synced() for file in files)
+        return not self._names.pending and all(file.is_synced() for file in files)
 
-    def crash(self, host: str, rng: Random) -> list[str]:
-        """Of what was not synced, all, nothing or a part is left. Returns what has changed, for people."""
+    def unsynced(self) -> Unsynced:
+        """What a crash may lose."""
+        return Unsynced(self._names)
+
+    def before_a_crash(self, host: str, *, swept: bool) -> None:
+        """Raise `NotSimulated` if the folder is not what the model says."""
         __tracebackhide__ = True
         self.be_there()
         with for_real():
             self.look_at("")
-            before = dict(self._names.walk())
-            unknown = next(self._unknown(before), None)
+            unknown = next(self._unknown(dict(self._names.walk())), None)
         if unknown is not None:
+            instead = "write with `open`" if swept else "use host.kill(), and random faults without 'crash'"
             raise refuse(
                 f"a crash of {host}, whose files were changed past Python's own calls ({unknown}),",
-                "nobody knows what mmap or a library in C has synced; use host.kill(), and random faults without 'crash'",
+                f"nobody knows what io.FileIO, mmap or a library in C has synced; {instead}, or test the program with "
+                "`shardkv powercut`, which sees all writes except those through mmap",
             )
+
+    def crash(self, rng: Random, loss: str = "", state: DiskState | None = None) -> list[str]:
+        """Of what was not synced, all, nothing or a part is left: as `state` says, or as this one of `LOSSES`, or by chance.
+        Returns what has changed, for people."""
+        before = dict(self._names.walk())
         self._nameless.clear()
-        of_names, of_bytes = LOSSES.get(self.loss, ("", ""))
-        if self.loss:
-            rng = sub_rng(rng.getrandbits(64), self.loss)
-        self._names.crash(rng, of_names)
+        of_names, of_bytes = LOSSES.get(loss, ("", "")) if state is None else (ALL, ALL)
+        left = {} if state is None else self.unsynced().left(state)
+        lost_calls = self._names.crash(rng, of_names, () if state is None else state.lost)
         after = dict(self._names.walk())
-        sizes = {node: node.size_bytes for node in (*after.values(), *before.values()) if isinstance(node, File)}
-        if self.loss and sum(not file.is_synced() for file in sizes) == 1:
+        files = (node for node in (*after.values(), *before.values()) if isinstance(node, File))
+        was = {file: File(dict(file.pages), file.size_bytes) for file in files if not file.is_synced()}
+        if loss and len(was) == 1:
             of_bytes = of_bytes or A_PART
-        changed = {file: pages for file in sizes if (pages := file.crash(rng, of_bytes)) is not None}
+        changed = {file: pages for file in was if (pages := file.crash(rng, of_bytes, left.get(file))) is not None}
         with for_real():
             self._put_back(before, after, changed)
         for path in list(self._put_there):
             self._trust(path)
-        return list(_losses(before, after, {file: sizes[file] for file in changed}))
+        if self.log is not None:
+            self.log.judge(lost_calls, {file: was[file] for file in changed})
+            self.log = None
+        return list(_losses(before, after, {file: was[file].size_bytes for file in changed}))
+
+    def copy_to(self, target: Path) -> None:
+        """Make a copy of the real folder. Holes in files stay holes."""
+        with for_real():
+            target.mkdir()
+            for path, node in self._names.walk():
+                if isinstance(node, File):
+                    found = (self.path / path).stat()
+                    mode = stat.S_IMODE(found.st_mode)
+                    copy = File(_pages(self.path / path), found.st_size, mode=mode, time_s=found.st_mtime)
+                    _make(target / path, copy, None)
+                else:
+                    _make(target / path, node, None)
 
     def _unknown(self, known: dict[str, Node]) -> Iterator[str]:
         """How the real folder differs from the model."""

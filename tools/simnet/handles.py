@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
+import shutil
 import stat
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +29,8 @@ class Handles:
         self.databases: WeakKeyDictionary[Any, Callable[[Any], None]] = WeakKeyDictionary()
         """Each with what closes it, without a commit."""
         self.log_handlers: list[tuple[logging.Logger, logging.Handler]] = []
+        self.scratch: dict[str, os.stat_result] = {}
+        """The temporary files and directories that they have made outside of the host's folder, and not removed yet."""
         self._descriptors: dict[int, os.stat_result] = {}
         self._reserved: dict[int, os.stat_result] = {}
 
@@ -41,13 +44,26 @@ class Handles:
         self._descriptors.pop(fd, None)
         self._reserved.pop(fd, None)
 
+    def close_databases(self) -> None:
+        """Without a commit."""
+        for database, close in list(self.databases.items()):
+            close(database)
+        self.databases.clear()
+
+    def remove_scratch(self) -> None:
+        """As a system empties /tmp when it boots."""
+        with for_real():
+            for path, made in self.scratch.items():
+                with suppress(OSError):
+                    if os.path.samestat(os.lstat(path), made):
+                        shutil.rmtree(path) if stat.S_ISDIR(made.st_mode) else Path(path).unlink()
+        self.scratch.clear()
+
     def drop(self, folder: Path, *, with_leftovers: bool) -> None:
         """The programs of the host with this folder are killed. What they had not handed to the system is lost. The search
         for leftovers goes through all objects, so it takes long."""
         had_databases = bool(self.databases)
-        for database, close in list(self.databases.items()):
-            close(database)
-        self.databases.clear()
+        self.close_databases()
         with for_real():
             release(self.log_handlers, files := list(self.files))
             for file in files:

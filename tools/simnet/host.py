@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextvars
 import errno
+import inspect
 import socket
 import warnings
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 import trio
@@ -18,6 +19,7 @@ from outcome import Outcome, acapture
 
 from shardkv.tools.simnet import tasks
 from shardkv.tools.simnet.current import HOST, NotSimulated, playing, refuse
+from shardkv.tools.simnet.disk import SWEPT_VERSIONS, VERSIONS
 from shardkv.tools.simnet.doubts import Doubts
 from shardkv.tools.simnet.files import Folder
 from shardkv.tools.simnet.handles import Handles
@@ -75,6 +77,16 @@ class Claim:
 
 class HostCrashed(Exception):
     """The host went down before what it was asked to run had ended."""
+
+
+async def _called(program: Callable[..., Any], *args: Any) -> Any:
+    __tracebackhide__ = True
+    result = program(*args)
+    if inspect.isawaitable(result):
+        return await result
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"{program!r} returns a generator, whose code would not run on the host")
+    return result
 
 
 class Host:
@@ -142,7 +154,7 @@ class Host:
 
     def _add_disk(self, path: Path) -> None:
         """Keep its files there."""
-        self._disk = Folder(path)
+        self._disk = Folder(path, VERSIONS if self._world._sweep is None else SWEPT_VERSIONS)
         self._current_folder = str(path)
 
     # --- programs ----------------------------------------------------------------------------------------------------
@@ -176,9 +188,16 @@ class Host:
         if self._disk is not None:
             self._doubts.modules.watch(program)
 
-    async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """Run a program once, to its end; return what it returns and raise what it raises. Raises `HostCrashed` if the host
-        goes down before that."""
+    @overload
+    async def run(self, program: Callable[..., Awaitable[T]], *args: Any) -> T: ...
+
+    @overload
+    async def run(self, program: Callable[..., T], *args: Any) -> T: ...
+
+    async def run(self, program: Callable[..., Awaitable[T] | T], *args: Any) -> T:
+        """Run a function once, to its end, whether it is async or not; return what it returns and raise what it raises.
+        Raises `HostCrashed` if the host goes down before that."""
+        __tracebackhide__ = True
         result: Outcome[T] | None = None
         scope, over = trio.CancelScope(), trio.Event()
 
@@ -186,7 +205,7 @@ class Host:
             nonlocal result
             try:
                 with scope:
-                    result = await acapture(program, *args)
+                    result = await acapture(_called, program, *args)
                 if self._moments.busy_until_s > self._world.now():  # its last sync takes time, too
                     await trio.lowlevel.cancel_shielded_checkpoint()
             finally:
@@ -285,7 +304,14 @@ class Host:
     def _lose_files(self) -> None:
         __tracebackhide__ = True
         assert self._disk is not None
-        if lost := self._disk.crash(self.name, self._world.rng("disk", self.name, self._life, self._world.now())):
+        play = self._world._sweep
+        self._handles.remove_scratch()
+        self._disk.before_a_crash(self.name, swept=play is not None)
+        if play is not None and play.sweeps(self):
+            lost = play.lose_files(self, self._disk)
+        else:
+            lost = self._disk.crash(self._world.rng("disk", self.name, self._life, self._world.now()))
+        if lost:
             call, line = self._moments.last_call
             if line is not None and " at " not in self._moments.where:
                 self._world.note(f"the last file call of {self.name} was {call}, at {line}")
@@ -297,9 +323,12 @@ class Host:
         for text in doubts:
             if self._world.strict:
                 error = NotSimulated(text)
+                error._is_doubt = True
                 if playing.world is self._world:  # the test may catch it
                     self._world._fail(error)
                 raise error
+            if self._world._sweep is not None:
+                self._world._sweep.gaps.add("the loss of what its warnings name")
             warnings.warn(text, stacklevel=3)
 
     def _end(self) -> list[Claim]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -18,12 +19,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 import trio
 
 from shardkv.tools.simnet import tasks
-from shardkv.tools.simnet.current import HostDown
+from shardkv.tools.simnet.call_log import CallLog
+from shardkv.tools.simnet.current import HostDown, playing
 from shardkv.tools.simnet.own_code import Line, calling_line
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.sweep import Play
+    from shardkv.tools.simnet.play import Play
 
 SYNC_S = (0.0002, 0.002)
 """How long a sync takes."""
@@ -72,6 +74,8 @@ class Moments:
         self._waiting: list[tuple[trio.lowlevel.Task, Any]] = []
         self._changed = False
         """It has changed its disk since its last send."""
+        self._uncut: tuple[Line | None, bool] | None = None
+        """If it has done so since its last point: in which line, and whether in a thread."""
         self._sent_s = -1.0
         self._hold_ups = HOLD_UPS
         self._syncing = {"fsync", "fdatasync"}
@@ -87,23 +91,37 @@ class Moments:
         reason."""
         chance = rng.choice(CHANCES)
         trap = self.trap = _Trap(strike, aim or (lambda what, weight: weight * chance), rng, trio.Event())
-        self._clock.at_host = None  # its next turn begins anew: the calls of databases are watched then
         try:
             await trap.over.wait()
         finally:
             if self.trap is trap:
                 self.trap = None
 
-    def file_call(self, name: str) -> None:
-        """A program is about to change a file."""
+    def file_call(self, name: str, *paths: str) -> None:
+        """A program is about to change these paths in its folder."""
         self.uses_files = True
         self.last_call = name, calling_line(sys._getframe(1))
         self.about_to(f"in {name}", WEIGHTS.get(name, 1.0))
+        self.log(name, *paths)
+
+    def log(self, call: str, *paths: str) -> None:
+        """A program makes this call now. A sweep reports it, and has a point after it."""
+        host, play = self._host, self._host._world._sweep
+        if play is not None and host._disk is not None and play.sweeps(host):
+            line, host._disk.log = calling_line(sys._getframe(1)), host._disk.log or CallLog()
+            host._disk.log.add(f"{call} {' -> '.join(path or '.' for path in paths)}".rstrip(), line)
+            self._uncut = line, host._in_thread
+            play.relative_paths.changed(host, *paths)
+
+    @property
+    def swept(self) -> bool:
+        """Whether its moments are points of a sweep now."""
+        return self._sweep() is not None
 
     @property
     def watched(self) -> bool:
         """Whether a crash may wait for one of its moments."""
-        return self.trap is not None or self._sweep() is not None
+        return self.trap is not None or self.swept
 
     def _sweep(self) -> Play | None:
         play = self._host._world._sweep
@@ -123,18 +141,45 @@ class Moments:
 
     def point(self, what: str) -> None:
         """A moment for a sweep."""
-        if (play := self._sweep()) is None or self.callbacks:
-            return
+        if self.callbacks:
+            self.no_point("calls inside callbacks of SQLite")
+        elif where := self.is_cut(what):
+            self.cut(where)
+
+    def is_cut(self, what: str) -> str:
+        """The same, but the caller has to call `cut` with the result, unless that is empty."""
+        if (play := self._sweep()) is None:
+            return ""
         if not tasks.runs_below(self._host._root):
             self.no_point("calls in tasks that outlive their host")
-        elif play.reach(self._host, where := _where(what)):
-            self._strike(self._cut_power, where)
+            return ""
+        self._uncut = None
+        return where if play.reach(self._host, where := _where(what)) else ""
+
+    def cut(self, where: str) -> NoReturn:
+        """The sweep cuts the power."""
+        self._strike(self._cut_power, where)
+
+    def after_a_turn(self, task: trio.lowlevel.Task) -> None:
+        """A task of the host waits, or has ended. The call that it has just made may be the last before the test's checks.
+        So this is a point, if a crash can lose something, or starts a program again."""
+        if self._uncut is None or (play := self._sweep()) is None:
+            return
+        host, (line, in_thread) = self._host, self._uncut
+        if in_thread and task._next_send_fn is not None:  # it is only on its way from one thread to the next
+            return
+        self._uncut, where = None, f" after its file call{f' at {line}' if line else ''}"
+        assert host._disk is not None
+        if host._root is not None and (host._programs or not host._disk.is_synced()) and play.reach(host, where):
+            with suppress(HostDown):
+                task.context.copy().run(self.cut, where)
+            playing.dying = False
 
     def before_a_crash(self) -> None:
-        """The test cuts the power. That is a point, too, if none has come since a change that is not synced."""
+        """The test cuts the power. That is a point, too, if something is not synced."""
         play, disk = self._sweep(), self._host._disk
-        if play is not None and disk is not None and self._changed and not self.where and not disk.is_synced():
-            play.reach(self._host, " after its last file call")
+        if play is not None and disk is not None and not self.where and not disk.is_synced():
+            play.reach(self._host, " at the test's own power cut")
 
     def _cut_power(self) -> None:
         """The host starts again at once, so the test never finds it off, and can switch it off itself."""
@@ -171,7 +216,7 @@ class Moments:
         """The programs have ended."""
         if self.trap is not None:
             self.trap.over.set()
-        self.trap, self.busy_until_s, self._changed = None, 0.0, False
+        self.trap, self.busy_until_s, self._changed, self._uncut = None, 0.0, False, None
         self._wake()
 
     # --- time ----------------------------------------------------------------------------------------------------------

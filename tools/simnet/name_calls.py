@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from shardkv.tools.simnet.current import this_host
 from shardkv.tools.simnet.file_calls import Call, about_to, named
-from shardkv.tools.simnet.places import Place, note_removed, note_written, place_of, real
+from shardkv.tools.simnet.places import Place, note_removed, note_scratch, note_written, place_of, real
 from shardkv.tools.simnet.standins import answers_for, stands_for
 from shardkv.tools.simnet.waiting import fail
+from shardkv.tools.simnet.wrong_folder import looks_at
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
@@ -24,9 +25,10 @@ _real_utime = real(os.utime)
 def _make(host: Host, place: Place, name: str, call: Call, *, linked: bool = False) -> None:
     __tracebackhide__ = True
     folder, path = place
-    if about_to(host, folder, name) and folder is not None and folder.at(path) is None:
+    if about_to(host, folder, name, path) and folder is not None and folder.at(path) is None:
         folder.take_room(1, 0)
     call()
+    note_scratch(host, place)
     if name != "mkdir":  # what is put into a directory will be told
         note_written(host, place)
     if folder is not None and not path:  # the host's folder itself, which was removed
@@ -70,13 +72,14 @@ def _on_one_disk(old: Place, new: Place) -> None:
 def _remove(host: Host, call: Call, path: Any, *, dir_fd: int | None = None) -> None:
     __tracebackhide__ = True
     folder, inside = place = place_of(host, path, dir_fd)
-    about_to(host, folder, call.__name__)
+    about_to(host, folder, call.__name__, inside)
     if folder is not None:
         folder.look_at(inside)
         folder.before_removal(inside)
     call(path, dir_fd=dir_fd)
     if call.__name__ != "rmdir":
         note_removed(host, place)
+    host._handles.scratch.pop(inside, None)
     if folder is not None and inside:
         folder.remove(inside)
         named(host, place)
@@ -85,7 +88,7 @@ def _remove(host: Host, call: Call, path: Any, *, dir_fd: int | None = None) -> 
 def _rename(host: Host, call: Call, src: Any, dst: Any, **options: Any) -> None:
     __tracebackhide__ = True
     old, new = place_of(host, src, options.get("src_dir_fd")), place_of(host, dst, options.get("dst_dir_fd"))
-    about_to(host, old.folder, call.__name__)
+    about_to(host, old.folder, call.__name__, old.path, new.path)
     _on_one_disk(old, new)
     if new.folder is not None and new.folder.at(new.path) is not new.folder.at(old.path):
         new.folder.before_removal(new.path)
@@ -171,5 +174,11 @@ class _Entries:
     close = __exit__
 
 
-stands_for(os.listdir)(lambda host, *args, real=os.listdir, **options: sorted(real(*args, **options)))
-stands_for(os.scandir)(lambda host, *args, real=os.scandir, **options: _Entries(real(*args, **options)))
+def _listed(host: Host, call: Call, path: Any = None) -> Any:
+    __tracebackhide__ = True
+    looks_at(host, "." if path is None else path, lists=True)
+    return call(path)
+
+
+stands_for(os.listdir)(lambda host, path=None, *, real=os.listdir: sorted(_listed(host, real, path)))
+stands_for(os.scandir)(lambda host, path=None, *, real=os.scandir: _Entries(_listed(host, real, path)))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
+import tempfile
 from contextlib import suppress
-from types import BuiltinFunctionType
+from types import BuiltinFunctionType, FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from shardkv.tools.simnet.redirects import copy_of
@@ -70,8 +71,21 @@ def _outside(host: Host, place: Place) -> str | None:
     if host._disk is None or place.folder is host._disk:
         return None
     path = place.path if place.folder is None else f"{place.folder.path}/{place.path}"
+    if any(f"{path}/".startswith(f"{scratch}/") for scratch in host._handles.scratch):
+        return None
     is_data = path.startswith("/dev/shm/") or (path.startswith("/") and not path.startswith(SYSTEM))
     return path if is_data and not path.endswith(DELETED) and "/__pycache__" not in path else None
+
+
+def note_scratch(host: Host, place: Place) -> None:
+    """A program has made this. In a sweep, what `tempfile` makes outside of the folder is scratch: a crash removes it."""
+    if host._world._sweep is None or not host._world.strict or place.folder is not None or not _outside(host, place):
+        return
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+    if frame is not None and frame.f_globals is vars(tempfile):
+        host._handles.scratch[place.path] = os.lstat(place.path)
 
 
 def note_written(host: Host, place: Place) -> None:
@@ -79,11 +93,13 @@ def note_written(host: Host, place: Place) -> None:
     if (path := _outside(host, place)) is not None:
         _note_shared(host, path)
         host._doubts.written[path] = host._doubts.not_told[path] = None
+    elif host._disk is None and (play := host._world._sweep) is not None:
+        play.relative_paths.of_the_test.add(place.path)
 
 
 def note_removed(host: Host, place: Place) -> None:
     """A program has removed this. Nothing is left to tell of a temporary file."""
-    if (path := _outside(host, place)) is not None:
+    if host._handles.scratch.pop(place.path, None) is None and (path := _outside(host, place)) is not None:
         if path in host._doubts.written:
             del host._doubts.written[path]
             host._doubts.not_told.pop(path, None)

@@ -1,227 +1,263 @@
-"""Crash at every point: a test is played once to find the points of its hosts, and then again for each point and loss.
+"""Crash at every point: a test runs once to find the points of its hosts, and then again for each point and disk state.
 
-A point is a moment of `moments`. The same seed leads there again, so it needs no name but its number. `Play` checks that it
-is the same way. The recovery from a crash has points of its own, which are numbered anew.
+The points take turns, each with its next state. So if the runs are used up, all points have had their first states.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Sequence
+import traceback
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from shardkv.tools.simnet.disk import LOSSES
-from shardkv.tools.simnet.moments import AFTER_A_SEND
+from shardkv.tools.simnet.own_code import is_installed, is_tool
+from shardkv.tools.simnet.play import Cut, Play
 from shardkv.tools.simnet.seeds import sub_rng
-
-if TYPE_CHECKING:
-    from shardkv.tools.simnet.host import Host
-    from shardkv.tools.simnet.world import World
 
 MOST_POINTS = 500
 MOST_FAILURES = 20
-
-
-class Point(NamedTuple):
-    """Where a program is, and all that tells how the world has come there."""
-
-    host: str
-    where: str
-    time_s: float
-    trace: str
-
-    def __str__(self) -> str:
-        return f"{self.host}{self.where}, after {self.time_s:.6f} s, trace {self.trace[:8]}"
-
-
-class Cut(NamedTuple):
-    """A power cut at the point with this number, from 1. `loss` is one of `LOSSES`."""
-
-    number: int
-    loss: str
-
-    def __str__(self) -> str:
-        return f"{self.number}:{self.loss}"
-
-
-class Play:
-    """One play of a test. A second one of its `cuts` is in the recovery from the first.
-
-    `hosts` are those whose points count; if empty, all that the test makes. For each cut, `expected` has the points that an
-    earlier play has found there.
-    """
-
-    def __init__(
-        self, hosts: Sequence[str], cuts: Sequence[Cut] = (), expected: Sequence[Sequence[Point]] = ()
-    ) -> None:
-        self.hosts, self.cuts, self.expected = hosts, cuts, expected
-        self._begin(0, [])
-
-    def __str__(self) -> str:
-        return ",".join(map(str, self.cuts))
-
-    def _begin(self, seed: int, made: list[str]) -> None:
-        self.seed, self.made = seed, made
-        self.found: list[Point] = []
-        """The points since the last cut. After a cut, only those of that host up to its first send."""
-        self.struck: list[Point] = []
-        self.gaps: set[str] = set()
-        """What kinds of calls have happened that cannot be points."""
-        self._difference = ""
-        self._recovered = False
-
-    def attach(self, world: World) -> None:
-        """Play in this world. It is strict: a crash that loses less than a real one would count as tried."""
-        self._begin(world.seed, world._made)
-        world._sweep, world.strict = self, True
-
-    def watches(self, host: Host) -> bool:
-        """Whether what this host does now has points."""
-        if self._difference or self._recovered:
-            return False
-        if self.struck:
-            return host.name == self.struck[0].host
-        return host.name in self.made and (not self.hosts or host.name in self.hosts)
-
-    def reach(self, host: Host, where: str) -> bool:
-        """A host that it watches is at a point. Returns whether it is to crash there; its disk then knows what to lose."""
-        world, stage = host._world, len(self.struck)
-        self.found.append(point := Point(host.name, where, world.now(), world._trace.hexdigest()))
-        number = len(self.found)
-        if stage < len(self.expected) and point != (first := self.expected[stage][number - 1]):
-            self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
-        elif stage < len(self.cuts) and number == self.cuts[stage].number:
-            self.struck.append(point)
-            self.found = []
-            assert host._disk is not None
-            host._disk.loss = self.cuts[stage].loss
-            world.note(f"the sweep is at {self.cuts[stage]}")
-            return True
-        elif stage and where.startswith(f" {AFTER_A_SEND}"):
-            self._recovered = True
-        return False
-
-    def missed(self) -> str:
-        """Why it has not crashed where it was to. Empty if it has."""
-        if (stage := len(self.struck)) == len(self.cuts):
-            return ""
-        what = f"point {self.cuts[stage].number}{' of the recovery' if stage else ''}"
-        if not self.expected:
-            return f"There is no {what}: this play has {len(self.found)}."
-        how = self._difference or f"It has ended after {len(self.found)} points."
-        return (
-            f"The play for {what} differs from the first one before that point. {how}\n"
-            "Something outlives a play, or does not come from the seed: a variable of a module, a fixture with a wider "
-            "scope, a real file, an `id()`."
-        )
+RUNS = 1000
+RUNS_PER_POINT = len(LOSSES)
+AFTER_A_FAILURE = 30
+"""How many more states of a point are tried when one has failed. A smaller one may fail, too."""
+UNCAUGHT = (
+    "The sweep crashes what `host.run` runs. Put the call inside `with contextlib.suppress(HostCrashed):`. "
+    "If it is a check, call the function itself, inside `with contextlib.chdir(host.folder):`."
+)
 
 
 class Ending(NamedTuple):
-    """How a play has ended. Without an `error` and not `skipped`, it has passed."""
+    """How a run has ended. Without an `error` and not `skipped`, it has passed."""
 
     error: str = ""
     skipped: bool = False
     stops: bool = False
-    """No further play must begin."""
+    """No further run must begin."""
+    cause: str = ""
+    """Equal for errors of one class from one line of the user's code."""
+
+    @classmethod
+    def of(cls, error: BaseException) -> Ending:
+        """A run has raised this."""
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        name, place = type(error).__name__, ""
+        for frame, line in traceback.walk_tb(error.__traceback__):
+            file = frame.f_code.co_filename
+            if not is_tool(frame.f_globals.get("__name__") or "", file) and not is_installed(file):
+                place = f"{file}:{line}"
+        return cls(": ".join([name, *str(error).strip().splitlines()[:1]]), cause=f"{name} {place}")
+
+    @property
+    def is_uncaught_crash(self) -> bool:
+        """Whether the test has not expected the crash at all."""
+        return self.cause.startswith("HostCrashed ")
+
+
+class Cause(NamedTuple):
+    """The smallest of the runs that fail in the same way."""
+
+    play: Play
+    error: str
+    others: int
+    advice: str
+
+    def lines(self) -> Iterator[str]:
+        """For people."""
+        yield self.error
+        yield from (f"  {line}" for line in (*self.play.explanation(), self.advice) if line)
+        if self.others:
+            yield f"  the same failure in {_some(self.others, 'more run')}"
+
+
+@dataclass(eq=False)
+class _Point:
+    """The point with this number in the run `before`, and how far its states are tried."""
+
+    before: Play
+    number: int
+    next: Cut | None
+    states: Iterator[Cut] = field(default_factory=lambda: iter(()))
+    tried: list[str] = field(default_factory=list)
+    repeats: bool = False
+    """All its states are tried. What follows differs only in the test's own later power cuts."""
+    loses_later: bool = False
+    failed_at: int = 0
+    skipped: bool = False
 
 
 @dataclass
-class _Count:
-    """Of the points of a test, or of those of its recoveries."""
+class _Stage:
+    """The points of a test, or those of its recoveries."""
 
     found: int = 0
-    chosen: int = 0
-    tried: int = 0
+    chosen: list[_Point] = field(default_factory=list)
+    waiting: deque[_Point] = field(default_factory=deque)
+
+    def add(self, plays: Sequence[Play], most: int | None) -> None:
+        points = [(play, number) for play in plays for number in range(1, len(play.found) + 1)]
+        self.found += len(points)
+        if most is not None and len(points) > (room := most - len(self.chosen)):
+            points = _sample(points, room)
+        new = [_Point(play, number, Cut(number, "lost")) for play, number in points]
+        self.chosen += new
+        self.waiting.extendleft(reversed(new))
 
     def text(self, of: str) -> str:
-        sample = f" (a sample of {self.chosen}, by the seed)" if self.chosen < self.found else ""
-        return f"{self.tried} of {self.found} points of {of}{sample}"
+        tried = sum(bool(point.tried) and not point.skipped for point in self.chosen)
+        sample = f" (a sample of {len(self.chosen)}, by the seed)" if len(self.chosen) < self.found else ""
+        return f"{tried} of {self.found} points of {of}{sample}"
 
 
 @dataclass
 class Sweep:
-    """All plays of one test. `most` counts for its points, and once more for those of all recoveries; None is no limit."""
+    """All runs of one test. `most` counts for its points, and once more for those of all recoveries; None is no limit.
+    `runs` bounds all runs with a crash; None leaves that to `_bound`."""
 
     hosts: Sequence[str] = ()
     recovery: bool = False
     most: int | None = MOST_POINTS
+    runs: int | None = None
     most_failures: int | None = MOST_FAILURES
+    """It stops when so many points have failed."""
     failures: list[tuple[Play, Ending]] = field(default_factory=list)
-    """For each point that fails, its first play that does."""
     problem: str = ""
     """Why the sweep is worth nothing, whatever the test says."""
     first: Ending = field(default_factory=Ending)
-    """How the play without a cut has ended."""
-    _counts: list[_Count] = field(default_factory=list)
+    """How the run without a cut has ended."""
+    _stages: list[_Stage] = field(default_factory=list)
     _names: Sequence[str] = ()
     _gaps: set[str] = field(default_factory=set)
-    _plays: int = 0
-    _skipped: int = 0
+    _runs: int = 0
+    _states: int = 0
+    _failed_points: int = 0
     _stopped: bool = False
 
     def run(self, play: Callable[[Play], Ending]) -> None:
-        """`play` plays the test in a new world, to which it attaches its argument."""
+        """`play` runs the test in a new world, to which it attaches its argument."""
+        __tracebackhide__ = True
         self.first = play(first := Play(self.hosts))
         if self.first != Ending():
             return
         self._gaps |= first.gaps
         self._names = list(dict.fromkeys(self.hosts or [point.host for point in first.found]))
         self.problem = _without_points(first)
-        if not self.problem:
-            passed = self._try_points_of([first], play)
-            if self.recovery and not self._stopped:
-                self._try_points_of(passed, play)
+        if self.problem:
+            return
+        own, *recoveries = self._stages = [_Stage() for _ in range(1 + self.recovery)]
+        most = min(filter(None, (self.most, self.runs)), default=None)
+        own.add([first], most)
+        while own.waiting and not self._stopped and (left := self._bound() - self._runs) > 0:
+            passed = self._take_turns(own, -(-left // len(self._stages)), play)
+            for stage in recoveries:
+                stage.add(passed, most)
+                self._take_turns(stage, self._bound() - self._runs, play)
 
-    def _try_points_of(self, earlier: Sequence[Play], play: Callable[[Play], Ending]) -> list[Play]:
-        """Returns the plays that have passed."""
-        points = [(each, number) for each in earlier for number in range(1, len(each.found) + 1)]
-        chosen = points if self.most is None or len(points) <= self.most else _sample(points, self.most)
-        self._counts.append(count := _Count(len(points), len(chosen)))
-        passed: list[Play] = []
-        for before, number in chosen:
-            if self._stopped or len(self.failures) == self.most_failures:
+    def _bound(self) -> int:
+        least = RUNS if self.most is None else min(RUNS, RUNS_PER_POINT * self.most)
+        points = max(len(stage.chosen) for stage in self._stages)
+        return self.runs or len(self._stages) * max(least, RUNS_PER_POINT * points)
+
+    def _take_turns(self, stage: _Stage, runs: int, play: Callable[[Play], Ending]) -> list[Play]:
+        """Returns the runs that have passed, if their recoveries are to be swept."""
+        __tracebackhide__ = True
+        passed, until = [], self._runs + runs
+        while stage.waiting and self._runs < until and not self._stopped:
+            point = stage.waiting.popleft()
+            before = point.before
+            assert point.next is not None
+            this = Play(self.hosts, (*before.cuts, point.next), (*before.expected, before.found))
+            ending = play(this)
+            if ending.stops:
+                self.problem = f"The sweep was stopped at {this}: {ending.error}"
+            elif missed := this.missed():
+                self.problem = f"{missed}\nThat run has failed: {ending.error}" if ending.error else missed
+            if self.problem:
                 self._stopped = True
-                break
-            skipped = False
-            for loss in LOSSES:
-                this = Play(self.hosts, (*before.cuts, Cut(number, loss)), (*before.expected, before.found))
-                ending = play(this)
-                if ending.stops:
-                    self.problem = f"The sweep was stopped at {this}: {ending.error}"
-                elif missed := this.missed():
-                    self.problem = f"{missed}\nThat play has failed: {ending.error}" if ending.error else missed
-                if self.problem:
-                    self._stopped = True
-                    return []
-                self._plays += 1
-                self._gaps |= this.gaps
-                if ending.error:
-                    self.failures.append((this, ending))
-                    break
-                skipped |= ending.skipped
-                passed += [this] if self.recovery and not ending.skipped else []
-            self._skipped += skipped
-            count.tried += not skipped
+                return []
+            if self.recovery and not before.cuts and ending == Ending() and not point.repeats:
+                passed.append(this)
+            self._count(point, this, ending)
+            if point.next is not None and not 0 < point.failed_at <= len(point.tried) - AFTER_A_FAILURE:
+                stage.waiting.append(point)
+            self._stopped = self._failed_points == self.most_failures
         return passed
+
+    def _count(self, point: _Point, this: Play, ending: Ending) -> None:
+        """Take the result of a run, and choose the point's next one."""
+        self._runs += 1
+        if ending.is_uncaught_crash and not self.recovery and 0 < point.before.before_checks < point.number:
+            self._gaps.add("crashes in `host.run` after the test's last power cut (it does not catch `HostCrashed`)")
+            point.next = None
+            return
+        self._states += not point.repeats and not ending.skipped
+        self._gaps |= this.gaps
+        point.tried.append(this.cuts[-1].loss)
+        point.skipped |= ending.skipped
+        point.loses_later |= this.loses_later
+        if ending.error:
+            self.failures.append((this, ending._replace(error=ending.error.replace(f"{this.folder}/", ""))))
+            self._failed_points += not point.failed_at
+            point.failed_at = point.failed_at or len(point.tried)
+        if len(point.tried) == 1:
+            point.states = self._other_cuts(point, this)
+        point.next = next(point.states, None)
+
+    def _other_cuts(self, point: _Point, first: Play) -> Iterator[Cut]:
+        if (states := first.states) is None:
+            self._gaps.add("the disk states of crashes that cannot be simulated")
+            return
+        yield from (Cut(point.number, name, (states.shape, state)) for name, state in states if name != "lost")
+        if not states.exact:
+            self._gaps.add("some states of very many or very large unsynced changes")
+        point.repeats = True
+        for loss in LOSSES if point.loses_later else ():
+            if loss not in point.tried and (loss == "kept" or len(point.tried) < len(LOSSES)):
+                yield Cut(point.number, loss)
+
+    def causes(self) -> list[Cause]:
+        """Each way in which the test fails, the smallest first."""
+        alike: dict[str, list[tuple[Play, Ending]]] = {}
+        for play, ending in sorted(self.failures, key=lambda failure: failure[0].size()):
+            alike.setdefault(ending.cause or ending.error, []).append((play, ending))
+        return [
+            Cause(play, ending.error, len(others), UNCAUGHT * ending.is_uncaught_crash)
+            for (play, ending), *others in alike.values()
+        ]
 
     @property
     def is_sample(self) -> bool:
         """Whether `most` has left points out."""
-        return any(count.chosen < count.found for count in self._counts)
+        return any(self.most == len(stage.chosen) < stage.found for stage in self._stages)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether each state of each point was tried, and nothing was hidden from the sweep."""
+        done = sum(point.next is None and not point.skipped for stage in self._stages for point in stage.chosen)
+        return not self._gaps and 0 < done == sum(stage.found for stage in self._stages)
 
     def summary(self) -> str:
         """What was tried and what was not, in one line."""
-        if not self._counts:
+        if not self._stages:
             why = "fails" if self.first.error else "is skipped" if self.first.skipped else ""
             return f"no point was tried{why and f': the test {why} before any crash of the sweep'}"
         names = (", ".join(self._names), "the recoveries, each up to its first send")
-        parts = [", and ".join(count.text(of) for count, of in zip(self._counts, names, strict=False))]
-        parts[0] += f", in {self._plays} play{'s' * (self._plays != 1)}"
-        parts += [f"the test fails at {len(self.failures)} of them"] if self.failures else []
-        parts += [f"it skips itself at {self._skipped}"] if self._skipped else []
-        parts += ["stopped early"] if self._stopped else []
-        return "; ".join([*parts, f"{', '.join([*sorted(self._gaps), 'points inside SQLite and LMDB'])} are not tried"])
+        points = ", and ".join(stage.text(of) for stage, of in zip(self._stages, names, strict=False))
+        is_bound = self._runs == self._bound() and any(s.waiting or len(s.chosen) < s.found for s in self._stages)
+        states = f"{'all ' * self.is_whole}{'a sample of ' * is_bound}{_some(self._states, 'disk state')}"
+        parts = [f"{points}, {states}" + f", in {_some(self._runs, 'run')}" * (self._runs != self._states)]
+        parts += [f"for more, set `runs=` above {self._runs}"] if is_bound else []
+        parts += [f"the test fails at {_some(self._failed_points, 'point')}"] if self.failures else []
+        if skipped := sum(point.skipped for stage in self._stages for point in stage.chosen):
+            parts.append(f"it skips itself at {skipped}")
+        parts += ["stopped early"] if self._stopped and any(stage.waiting for stage in self._stages) else []
+        return "; ".join([*parts, *(f"not tried: {gap}" for gap in sorted(self._gaps))])
+
+
+def _some(count: int, thing: str) -> str:
+    return f"{count} {thing}{'s' * (count != 1)}"
 
 
 def _without_points(first: Play) -> str:

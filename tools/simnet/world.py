@@ -22,7 +22,7 @@ import trio
 
 from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.simnet import databases, hangs, other_tools, standins, tasks
+from shardkv.tools.simnet import databases, hangs, other_tools, standins, statements, tasks
 from shardkv.tools.simnet import name_calls as name_calls
 from shardkv.tools.simnet import polling as polling
 from shardkv.tools.simnet.current import HOST, playing
@@ -38,7 +38,7 @@ from shardkv.tools.simnet.time_calls import dates_in_place
 from shardkv.tools.simnet.virtual_time import VirtualClock, run_virtual
 
 if TYPE_CHECKING:
-    from shardkv.tools.simnet.sweep import Play
+    from shardkv.tools.simnet.play import Play
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Host)
@@ -84,7 +84,6 @@ class _Clock(VirtualClock):
             if host is not self.at_host and host._has_current_folder:
                 self.at_host = host
                 enter(host)
-                databases.watch(host)
             if host._moments.busy_until_s > self.now:
                 host._moments.put_off(task)
 
@@ -132,7 +131,7 @@ class World:
         """The random faults so far, and those to come that `inject_faults` has drawn."""
         self._folder: str | None = None
         """Where the hosts' folders are. It is removed with this object."""
-        self._remove_folder: Callable[[], object] = lambda: None
+        self._remove_folder: weakref.finalize[..., World] | None = None
         self._plan = plan
         self._sweep: Play | None = None
         """What counts the crash points, and crashes at one, while the test runs."""
@@ -211,7 +210,14 @@ class World:
     def close(self) -> None:
         """Remove the hosts' files. It happens by itself when nobody has this object any more, but not at the end of a
         process that is killed."""
-        self._remove_folder()
+        if self._remove_folder is not None:
+            self._remove_folder()
+
+    def _keep_folder(self) -> str:
+        """A report names the hosts' files, so they are never removed. Returns where they are."""
+        if self._remove_folder is not None:
+            self._remove_folder.detach()
+        return self._folder or ""
 
     async def inject_faults(
         self,
@@ -286,6 +292,7 @@ class World:
             self._everything_seeded(),
             standins.in_place(),
             databases.in_place(),
+            statements.in_place(),
             tasks.dead_are_quiet(),
         ):
             try:
@@ -321,6 +328,8 @@ class World:
     async def _play(self, main: Callable[[], Awaitable[T]], found: list[T]) -> None:
         playing.world, playing.thread = self, threading.get_ident()
         tasks.watch()
+        if self._sweep is not None:
+            trio.lowlevel.add_instrument(self._sweep)
         trio.socket.set_custom_socket_factory(standins.SocketFactory())
         trio.socket.set_custom_hostname_resolver(self._names)
         async with trio.open_nursery() as clockwork:
@@ -334,6 +343,10 @@ class World:
                 try:
                     found.append(await main())
                 finally:
+                    if self._sweep is not None:
+                        self._sweep.end(self)
+                    elif self._made:
+                        playing.unswept += 1
                     self._sweep = None  # nobody would check what a later crash does
                     for host in self.net.hosts.values():
                         host.resume()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.tools.powercut.campaign import PREFIXES_PER_TURN, Survivors, candidates, planned
+from shardkv.tools.powercut.campaign import PREFIXES_PER_TURN, Recorded, Survivors, campaign, candidates, planned
 from shardkv.tools.powercut.disk import BEGIN, ROOT, Disk, Mark, Names, Recording, Tree
+from shardkv.tools.powercut.program import PrintedSoFar
 from tests.tools.powercut.tape import SECTOR, Tape, sector
 
 
@@ -113,3 +114,22 @@ def test_the_moments_at_which_something_is_owed_come_in_the_first_turns() -> Non
     first = planned(recording, 1, {f"mark {cut}": [cut] for cut in cuts})
     assert {state.cut for state in first[: PREFIXES_PER_TURN + 5 + len(cuts)]} >= set(cuts)
     assert sorted(first) == sorted(candidates(recording))
+
+
+@pytest.mark.parametrize("states", [63, 64])
+def test_a_campaign_is_complete_only_with_every_combination_also_after_the_last_call(states: int) -> None:
+    tape, found = Tape(), set()
+    for name in "abcdef":
+        tape.file(name)
+
+    class Check:
+        def wrong(self, root, owed):
+            found.add("".join(sorted(path.name for path in root.iterdir())))
+            return []
+
+        def close(self):
+            pass
+
+    report = campaign(Recorded("names", 1, tape.recording(), PrintedSoFar, Check), seed=1, states=states, jobs=1)
+    assert report.complete == (len(found) == 64) == (states == 64)
+    assert {"f", "bcdef"} <= found

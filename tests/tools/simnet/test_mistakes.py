@@ -66,8 +66,8 @@ def test_a_sweep_catches_the_mistake_that_needs_no_disk_fault(kind) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", NEED_NO_DISK_FAULT)
 def test_the_twin_passes_a_sweep(kind) -> None:
-    summary = swept(write_twice, kind, False).summary()
-    assert re.match(r"(\d\d) of \1 points of server, in \d+ plays; points inside SQLite", summary), summary
+    summary = swept(write_twice, kind, False, runs=120).summary()
+    assert re.match(r"(\d\d) of \1 points of server, [a-z ]*\d+ disk states", summary), summary
 
 
 @pytest.mark.parametrize("kind", [AnswerBeforeSync, TwoTransactions])

@@ -7,7 +7,7 @@ import re
 import shlex
 import sqlite3
 import sys
-from contextlib import closing, suppress
+from contextlib import chdir, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ import trio
 from shardkv.testing import HostCrashed, World
 from shardkv.tools.pytest_plugin.options import crash_points
 from shardkv.tools.simnet.disk import LOSSES
-from shardkv.tools.simnet.sweep import Play
+from shardkv.tools.simnet.play import Play
 from tests.support.inner_pytest import played, run_pytest, suite, swept
 
 
@@ -45,33 +45,106 @@ def test_each_file_call_statement_and_send_is_a_point() -> None:
             db.commit()
 
     played(play := Play(()), once, program)
-    assert [point.where.partition(",")[0].strip() for point in play.found] == [
-        *("in open", "in write", "in fsync", "in chmod", "in replace", "before a send", "after a send", "after a send"),
-        *("in execute of SQLite", "in commit of SQLite"),
+    assert [re.split(",| at ", point.where)[0].strip() for point in play.found] == [
+        *("in open", "in write", "in fsync", "in chmod", "in replace", "after its file call"),
+        *("before a send", "after a send", "after a send"),
+        *("in execute of SQLite", "in commit of SQLite", "after its file call"),
     ]
-    assert swept(once, program).summary().startswith("10 of 10 points of a, in 50 plays; points inside SQLite and LMDB")
+    assert (
+        swept(once, program)
+        .summary()
+        .startswith("12 of 12 points of a, 32 disk states; not tried: points inside SQLite")
+    )
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_what_the_last_file_call_leaves_is_tried_at_the_power_cut_of_the_test(seed) -> None:
-    async def save():
+@pytest.mark.parametrize("ending", ["crash", "", "restart", "kill crash"])
+@pytest.mark.parametrize("how", ["run", "add", "thread"])
+def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, ending) -> None:
+    def save():
         Path("new").write_text("new")
         Path("new").replace("note")
+
+    async def serve(requests):
+        if next(requests, False):
+            await trio.to_thread.run_sync(save) if how == "thread" else save()
+        await trio.sleep_forever()
 
     async def test(world):
         host = world.host("a")
         (host.folder / "note").write_text("old")
         with suppress(HostCrashed):
-            await host.run(save)
-        host.crash()
+            await host.run(save) if how == "run" else host.add(serve, iter([True]))
+        await trio.sleep(1)
+        for call in ending.split():
+            getattr(host, call)()
         assert (host.folder / "note").read_text() in ("old", "new")
 
-    sweep = swept(test, seed=seed)
-    found = [play.struck[0].where for play, _ in sweep.failures]
-    assert sweep.first.error or found == [" after its last file call"]
+    sweep = swept(test)
+    play = sweep.causes()[0].play
+    assert play.struck[0].where.startswith(" after its file call")
+    assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending)
+    assert crash_points(str(play)).startswith("4:state")
+    assert played(Play((), [play.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
 
 
-def test_a_point_is_played_losing_all_keeping_all_and_three_times_torn() -> None:
+def save_synced():
+    Path("note").touch()
+    os.sync()
+
+
+@pytest.mark.parametrize("load", [Path.exists, Path.read_text, lambda _: list(Path().glob("*")), sqlite3.connect])
+def test_a_check_in_the_wrong_folder_fails_with_advice_that_works(load, tmp_path, monkeypatch) -> None:
+    async def test(world, advised):
+        await once(world, save_synced)
+        with chdir(world.net.hosts["a"].folder if advised else "."), suppress(OSError, AttributeError):
+            load(Path("note")).close()
+
+    monkeypatch.chdir(tmp_path)
+    assert "with contextlib.chdir(host.folder)" in swept(test, False).first.error
+    assert swept(test, True).summary() == "3 of 3 points of a, all 4 disk states"
+
+
+def test_a_check_on_the_host_may_change_files_after_the_last_power_cut() -> None:
+    async def test(world, cuts):
+        await once(world, save_synced)
+        host = world.net.hosts["a"]
+        if cuts:
+            host.crash()
+            host.start()
+        await host.run(lambda: Path("temporary").unlink(missing_ok=True))
+
+    assert swept(test, True).summary().startswith("3 of 4 points of a, 4 disk states, in 5 runs; not tried: crashes in")
+    assert "suppress(HostCrashed)" in swept(test, False).causes()[0].advice
+
+
+def test_later_power_cuts_lose_all_keep_all_or_keep_a_part_as_the_first_did() -> None:
+    async def test(world):
+        await once(world, os.sync)
+        host = world.net.hosts["a"]
+        if world._sweep.struck:
+            await host.run(Path("file").write_bytes, b"x" * 2000)
+            host.crash()
+            left[str(world._sweep)] = sum(path.read_bytes().count(b"x") for path in host.folder.iterdir())
+
+    left = {}
+    assert swept(test).summary().endswith(" 5 runs; not tried: all combinations with the test's own power cuts")
+    assert left["1:lost"] == 0 < left["1:torn1"] < left["1:kept"] == 2000
+
+
+def test_hosts_that_lose_power_together_can_all_lose_their_copies() -> None:
+    async def test(world):
+        hosts = [world.host(name) for name in "abcdef"]
+        with suppress(HostCrashed):
+            for host in hosts:
+                await host.run(os.mkdir, "copy")
+            for host in hosts:
+                host.crash()
+            assert any((host.folder / "copy").exists() for host in hosts)
+
+    assert swept(test, most_failures=1).failures
+
+
+def test_a_large_write_is_lost_kept_and_then_torn_within_the_bound() -> None:
     data, left = bytes(range(1, 251)) * 40, []
 
     async def program():
@@ -87,10 +160,10 @@ def test_a_point_is_played_losing_all_keeping_all_and_three_times_torn() -> None
         assert host.up
         left.append((host.folder / "file").read_bytes())
 
-    assert not swept(test).failures
-    lost, kept, *torn = left[-5:]
+    assert "3 of 3 points of a, a sample of 15 disk states" in swept(test, most=3).summary()
+    lost, kept, *torn = left[3:]
     assert (len(left), lost, kept) == (16, b"old", data)
-    assert len({lost, kept, *torn}) == 5
+    assert len({lost, kept, *torn}) == 13
 
 
 def test_only_a_crash_in_the_recovery_shows_that_it_is_not_safe() -> None:
@@ -115,7 +188,8 @@ def test_only_a_crash_in_the_recovery_shows_that_it_is_not_safe() -> None:
     ((play, _),) = sweep.failures
     assert play.struck[1].where.startswith((" in write", " in sync"))
     assert played(Play((), play.cuts), test).error, "its cuts repeat it"
-    assert re.match(r"6 of 6 points of a, and \d of \d\d points of the recoveries.*stopped early", sweep.summary())
+    assert re.match(r"7 of 7 points of a, and \d of \d\d points of the recoveries.*stopped early", sweep.summary())
+    assert "a sample of 9 disk states" in swept(test, recovery=True, runs=9).summary()
 
 
 def test_a_sample_says_so_and_has_the_rare_lines() -> None:
@@ -130,8 +204,8 @@ def test_a_sample_says_so_and_has_the_rare_lines() -> None:
         await once(world, program)
         reached.extend(text for _, text in world._story if "crashes" in text)
 
-    assert swept(test, most=2).summary().startswith("2 of 31 points of a (a sample of 2, by the seed), in 10 plays")
-    assert sum("in mkdir" in text for text in reached) == 5
+    assert swept(test, most=3).summary().startswith("3 of 32 points of a (a sample of 3, by the seed), 4 disk states")
+    assert sum("in mkdir" in text for text in reached) == 1
 
 
 @pytest.mark.parametrize(
@@ -175,15 +249,17 @@ def test_hosts_without_points_are_an_error_and_others_are_left_alone() -> None:
 
 def test_calls_that_cannot_be_points_are_named() -> None:
     async def program():
-        with closing(sqlite3.connect("db")):
-            await send()
+        db = sqlite3.connect(":memory:")
+        db.create_function("sync", 0, os.sync)
+        db.execute("SELECT sync()")
+        db.close()
 
     sys.setprofile(lambda *_: None)
     try:
         summary = swept(once, program).summary()
     finally:
         sys.setprofile(None)
-    assert summary.endswith("calls of databases under a profiler, points inside SQLite and LMDB are not tried")
+    assert summary == "1 of 1 points of a, 1 disk state; not tried: calls inside callbacks of SQLite"
 
 
 def test_the_option_knows_each_loss() -> None:
@@ -199,7 +275,7 @@ def test_a_purpose_gives_the_same_numbers_at_each_call() -> None:
 
 SUITE = """
 import contextlib, os, pathlib, pytest
-from shardkv.testing import HostCrashed
+from shardkv.testing import HostCrashed, World
 
 pytestmark = pytest.mark.sim_sweep("a")
 counts = {"module": 0, "plays": 0}
@@ -259,6 +335,10 @@ def test_differs(world):
 async def test_wrong_marker(left):
     pass
 
+def test_own_world():
+    world = World()
+    world.run(world.host("a").run, write)
+
 def test_no_world(shardkv_seed):
     pass
 """
@@ -266,24 +346,28 @@ THREADS = "\ndef executor():\n    import concurrent.futures\n    return concurre
 
 
 @pytest.mark.slow
-def test_the_marker_reports_what_was_tried(tmp_path: Path) -> None:
+def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     said = suite(tmp_path, SUITE, "-n", "1", "--shrink")
-    assert "5 failed, 2 passed, 1 skipped, 1 xfailed in" in said, said
+    assert "6 failed, 2 passed, 1 skipped, 1 xfailed in" in said, said
     for line in (
-        "test_passes[any]: 2 of 2 points of a, in 10 plays; points inside SQLite and LMDB are not tried\n",
-        "test_fails: 2 of 2 points of a, in 7 plays; the test fails at 1 of them;",
-        "\n2:kept  a crashes in write, at test_suite.py:9 (write)\n    AssertionError: it is empty\n",
+        "test_passes[any]: 3 of 3 points of a, 8 disk states; not tried: whether the last changes of a are durable",
+        "test_fails: 3 of 3 points of a, 8 disk states; the test fails at 2 points;",
+        "\nAssertionError: it is empty\n  a crashes in write, at test_suite.py:9 (write). Its file calls until then:\n",
         "A failure at a crash point is not shrunk",
         "test_fails_anyway: no point was tried: the test fails before any crash of the sweep\n",
-        "test_skips_a_point: 1 of 2 points of a, in 10 plays; it skips itself at 1;",
-        "test_differs: 0 of 2 points",
-        "The play for point 1 differs from the first one before that point.",
+        "test_skips_a_point: 1 of 3 points of a, 6 disk states, in 8 runs; it skips itself at 2;",
+        "test_differs: 0 of 3 points",
+        "The run for point 1 differs from the first one before that point.",
         'The marker is sim_sweep("host"',
         "sim_sweep needs the fixture `world`",
+        "it cannot crash a `World()` that the test makes itself",
     ):
         assert line in said, said
     assert said.count("the same as a test") == 1, "only the test that fails anyway is shrunk"
     assert said.count("\none play\n") == 1
+    (copy,) = re.findall("a copy of that folder: (.*)", said)
+    assert Path(copy, "file").read_text() == "" and list(tmp_path.glob("world-*")) == [Path(copy).parent]
     (command,) = set(re.findall(r"PYTHONHASHSEED=0 pytest (\S+ --sim-seed 1 --sim-points 2:kept)\n", said))
     again = run_pytest(tmp_path, *shlex.split(command)).stdout
     assert "1 failed" in again and "it is empty" in again and "only 2:kept was tried" in again, again
@@ -294,7 +378,7 @@ def test_an_executor_sweeps_the_points_that_are_asked_for(tmp_path: Path) -> Non
     text = SUITE.replace('sim_sweep("a")', 'sim_sweep("a", most=1)') + THREADS
     options = ("-k", "passes", "--sim-seeds", "2", "--sim-executor", "test_suite:executor", "--sim-points", "all")
     said = suite(tmp_path, text, *options)
-    assert "2 passed" in said and said.count(": 2 of 2 points of a, in 10 plays") == 2, said
+    assert "2 passed" in said and said.count(": 3 of 3 points of a, 8 disk states") == 2, said
 
 
 STOPPED = """
@@ -324,8 +408,8 @@ async def test_second(world):
 def test_maxfail_and_a_time_out_stop_a_sweep(tmp_path: Path) -> None:
     said = suite(tmp_path, STOPPED, "--maxfail", "2")
     assert (
-        "2 of 9 points of a (a sample of 5, by the seed), in 2 plays; the test fails at 2 of them; stopped early"
+        "2 of 10 points of a (a sample of 5, by the seed), 2 disk states; the test fails at 2 points; stopped early"
         in said
     ), said
-    assert "are not tried; for all: --sim-points all\n" in said
+    assert "; for all points: --sim-points all\n" in said
     assert "The sweep was stopped at 1:lost: Failed: Timeout" in said, said

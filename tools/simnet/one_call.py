@@ -1,0 +1,175 @@
+"""`check_crashes`: a sweep of one function, without a marker, a fixture or a host."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import trio
+
+from shardkv.tools.simnet.current import NotSimulated, playing
+from shardkv.tools.simnet.host import Host, HostCrashed
+from shardkv.tools.simnet.play import Play
+from shardkv.tools.simnet.sweep import RUNS, Ending, Sweep
+from shardkv.tools.simnet.world import World
+
+SHOWN = 3
+"""How many causes of failures are explained."""
+NO_CHANGE = (
+    "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
+    "Give it relative paths, or build them from Path.cwd() when it runs."
+)
+
+_kept: dict[tuple[str, str], str] = {}
+"""The folder that was kept for each test and cause. Hypothesis makes a test fail many times, and shows the last."""
+
+
+def check_crashes(
+    action: Callable[[], object],
+    *,
+    check: Callable[[bool], object] | Callable[[], object],
+    setup: Callable[[], object] | None = None,
+    runs: int = RUNS,
+    strict: bool = True,
+) -> str:
+    """Cut the power at each file call of `action` and after it has returned, and check each disk state that can be left.
+
+    Each run begins in a new, empty current folder, so the three functions use relative paths. They may be async.
+
+    `setup` runs first. It is never crashed, and all that it writes is durable.
+
+    `check` runs after the power cut, and is never crashed. Its argument, if it takes one, says whether `action` had
+    returned. It fails by raising an exception, or by returning `False`.
+
+    If there are more than `runs` states, a sample is tried. Returns a line that says what was tried; pytest prints it.
+
+    Raises `AssertionError` if a check fails, with the file calls that were lost and the path of a copy of the folder.
+    Raises `NotSimulated` if a simulated crash may lose less than a real one; with `strict=False`, files outside of the
+    folder, variables of modules and unsafe databases only give a warning.
+    """
+    __tracebackhide__ = True
+    for name, function in (("action", action), ("check", check), ("setup", action if setup is None else setup)):
+        if not callable(function):
+            raise TypeError(f"check_crashes: {name} must be a function, like `lambda: save(1)`, not {function!r}")
+    if type(runs) is not int or runs < 1:
+        raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
+    test, sweep = _Test(action, check, setup, strict), Sweep(most=None, runs=runs)
+    sweep.run(test.run)
+    playing.summaries.append((sweep.summary(), sweep.is_whole))
+    if sweep.problem:
+        raise AssertionError(sweep.problem)
+    if not sweep.failures:
+        return sweep.summary()
+    causes, lines, errors = sweep.causes(), [], []
+    for cause in causes[:SHOWN]:
+        cause.play.copies = True
+        test.run(cause.play)
+        errors.append(test.error)
+        lines += [*cause.lines(), ""]
+    lines += [f"also: {cause.error}" for cause in causes[SHOWN:]]
+    raise AssertionError("the check fails after a power cut: " + "\n".join([*lines, sweep.summary()])) from errors[0]
+
+
+@dataclass
+class _Test:
+    action: Callable[[], object]
+    check: Callable[..., object]
+    setup: Callable[[], object] | None
+    strict: bool
+    returned: bool = False
+    error: BaseException | None = None
+    """What the check of the latest run has raised."""
+
+    def run(self, play: Play) -> Ending:
+        __tracebackhide__ = True
+        world = World()
+        play.attach(world)
+        world.strict, self.returned, self.error = self.strict, False, None
+        try:
+            world.run(self._main, world.host("program"), play)
+            ending = Ending() if self.error is None else Ending.of(self.error)
+            if play.copies:
+                _keep(world, ending)
+        except NotSimulated as error:
+            if error._is_doubt:
+                error.add_note("If that does no harm, `check_crashes(..., strict=False)` makes it a warning.")
+            elif "powercut" not in str(error):
+                error.add_note("`shardkv powercut` tests a real process, which may have threads and child processes.")
+            raise
+        finally:
+            world.close()
+        return ending
+
+    async def _main(self, host: Host, play: Play) -> None:
+        __tracebackhide__ = True
+
+        async def act(action: Callable[[], object]) -> None:
+            __tracebackhide__ = True
+            await _call(action)
+            if not playing.dying:  # it may have caught what ends it
+                self.returned = True
+                host._moments.point("after it has returned")
+
+        assert host._disk is not None
+        play.paused = play.owns_last_cut = True
+        if self.setup is not None:
+            await host.run(_call, self.setup)
+            host._disk.sync_all()
+            host._disk.log = None
+        play.paused = False
+        with suppress(HostCrashed):
+            await host.run(act, self.action)
+        play.paused = True
+        if not play.struck:
+            if not play.cuts and host._disk.log is None:
+                host._disk.before_a_crash(host.name, swept=True)  # C code may have written
+                raise AssertionError(NO_CHANGE)
+            host.crash()
+            host.start()
+            await host._world._clock.rest()
+        await self._check(host, play)
+
+    async def _check(self, host: Host, play: Play) -> None:
+        __tracebackhide__ = True
+        arguments = [self.returned] if inspect.signature(self.check).parameters else []
+        try:
+            if await host.run(_call, self.check, *arguments) is False:
+                raise AssertionError("the check returned False")
+        except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
+            if not _is_failure(error):
+                raise
+            if not play.cuts:
+                error.add_note("check_crashes: the check fails although the function returned and no write was lost.")
+                raise
+            self.error = error
+        finally:
+            host._handles.close_databases()
+
+
+async def _call(function: Callable[..., Any], *args: Any) -> Any:
+    """As if in a thread, so that it may sleep."""
+    __tracebackhide__ = True
+    (result,) = await trio.to_thread.run_sync(lambda: [function(*args)])
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError(f"check_crashes: {function!r} returns a generator, whose code would never run")
+    return await result if inspect.isawaitable(result) else result
+
+
+def _is_failure(error: BaseException) -> bool:
+    """Not what ends the whole test: a skip, a timeout, an interrupt, or Hypothesis' `assume`."""
+    if type(error).__name__ == "Failed":  # of `pytest.fail` and `pytest.raises`
+        return not str(error).startswith("Timeout")
+    return isinstance(error, Exception | SystemExit) and not type(error).__module__.startswith("hypothesis.")
+
+
+def _keep(world: World, ending: Ending) -> None:
+    folder = world._keep_folder()
+    if test := os.environ.get("PYTEST_CURRENT_TEST"):
+        if earlier := _kept.get((test, ending.cause)):
+            shutil.rmtree(earlier, ignore_errors=True)
+        _kept[test, ending.cause] = folder
