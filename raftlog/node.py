@@ -804,16 +804,18 @@ class Node:
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 
-    def compact_to(self, index: int) -> tuple[bool, int]:
+    def compact_to(self, index: int, prepare: bool) -> tuple[bool, int]:
         """See `Maintenance.compact_to`; also returns the log's last index. A leader whose log ends before `index` appends an
-        empty entry, so the snapshot can be newer than the log of any peer that is down."""
+        empty entry, so the snapshot can be newer than the log of any peer that is down. With `prepare` nothing is
+        compacted, and the result says whether the entry is applied."""
         log = self.core.state.log
         if self._stopping or self.failure is not None:
             return False, log.last.index
         if self.is_leader() and log.last.index < index:
             self.core.propose_many([Proposal(encode_operations([]), self.time_ms())], self.clock())
             self._ring()
-        return self.maintenance.compact_to(index), log.last.index
+        done = self.rsm.applied.index >= index if prepare else self.maintenance.compact_to(index)
+        return done, log.last.index
 
     def has(self, at: LogId) -> bool:
         """See `SnapshotHost.has`."""

@@ -331,7 +331,7 @@ class RaftReplica(Replica):
             case Method.PEER_MEMBERS:
                 call.reply([int(Code.OK), *self.members().encode()])
             case Method.PEER_COMPACT:
-                call.reply([int(Code.OK), *self.node.compact_to(call.args[0])])
+                call.reply([int(Code.OK), *self.node.compact_to(*call.args)])
             case Method.PEER_DISK_IDS:
                 call.reply([int(Code.OK), *self._forming.disk_ids.encode()])
             case _:

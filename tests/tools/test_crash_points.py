@@ -225,6 +225,19 @@ async def test_snapshots_on_demand_with_real_processes(tmp_path: Path) -> None:
     assert not any(findings(peer_directories(tmp_path)).values())
 
 
+def test_a_running_follower_that_is_behind_compacts_its_own_log(shardkv_sim: Simulation) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await start_cluster(world, **LAYOUT | {"ctrl_peers": 3})
+        follower = min(cluster.addresses(0).keys() - {await cluster.leader(0)})
+        world.net.isolate(follower)
+        world.net.later(0.1, world.net.heal)
+        async with cluster.crash_at(follower, "compact.done", limit_s=0):
+            await cluster.snapshot(0)
+
+    shardkv_sim(body)
+
+
+@pytest.mark.slow
 def test_inspect_explains_the_empty_entry() -> None:
     async def body(world: SimWorld) -> Any:
         cluster = await start_cluster(world, **LAYOUT)

@@ -95,9 +95,9 @@ class CrashableGroups(CrashableCluster):
         def running() -> dict[str, Node]:
             return {alive.host.name: alive.node for _, alive in sorted(group.peers.items()) if not alive.host.paused}
 
-        async def compact(name: str, index: int) -> tuple[bool, int]:
+        async def compact(name: str, index: int, prepare: bool) -> tuple[bool, int]:
             node = running().get(name)
-            return (False, 0) if node is None else node.compact_to(index)
+            return (False, 0) if node is None else node.compact_to(index, prepare)
 
         await snapshot_group(gid, lambda: list(running()), compact, limit_s)
 
