@@ -13,6 +13,7 @@ from shardkv.peer.tokens import Grant
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.types import Entry
+from shardkv.shard_copy import summary_without_source
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import moment
 from shardkv.tools.inspect.write.export import export_peer
@@ -21,7 +22,7 @@ from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, noop
 from tests.tools.inspect.played_peer import Past, make_past
 
-NEW = p.summary_without_source
+NEW = summary_without_source
 
 
 def told(*arguments: object, code: int = 0) -> tuple[list[dict[str, Any]], dict[str, Any]]:

@@ -17,6 +17,7 @@ from shardkv.ctrler.config_store import Cancel, Change, ChangeOutcome
 from shardkv.raftlog import sessions
 from shardkv.raftlog.machine import Operation, encode_operations
 from shardkv.raftlog.types import Entry, EntryKind, LogId
+from shardkv.shard_copy import EMPTY_SUMMARY, encode_entries
 from shardkv.tools.cli.inspect.peer_commands import KINDS
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.replay import Target, replayed
@@ -104,10 +105,10 @@ def test_each_step_of_a_change_is_told_once(tmp_path: Path) -> None:
         (p.Put(b"0xff", b"\xff"), "put '0xff' = 0xff"),
         (p.Freeze(1, 2, 3, ()), "freeze shard 1 for group 3 (change 2)"),
         (
-            p.InstallChunk(1, 2, b"", p.encode_entries([(b"\0k", b"")])),
+            p.InstallChunk(1, 2, b"", encode_entries([(b"\0k", b"")])),
             "copy shard 1: 1 key and 0 records of sessions (change 2)",
         ),
-        (p.Install(1, 2, p.EMPTY_SUMMARY), "install shard 1 with 0 keys (change 2)"),
+        (p.Install(1, 2, EMPTY_SUMMARY), "install shard 1 with 0 keys (change 2)"),
         (p.DeleteShard(1, 2), "drop shard 1 unless it is served here (change 2)"),
         (p.Keep(1, 2), "keep shard 1 here (change 2 is cancelled)"),
     ],
