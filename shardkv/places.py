@@ -77,8 +77,8 @@ def peer_directories(folder: Path) -> list[Path]:
 
 
 class Contacts(tuple[str, ...]):
-    """The addresses of the controllers in a file, which may be old. `others` are the group and the address of its other
-    peers: these can tell where the controllers are now."""
+    """Where to look for the controllers: addresses from a file that may be old, or from a command line. `others` are the
+    group and the address of the file's other peers: these can tell where the controllers are now."""
 
     others: Sequence[tuple[int, str]] = ()
 

@@ -164,7 +164,10 @@ def level_in(reply: Any) -> int:
 
 
 def controllers_in(reply: list[Any]) -> tuple[str, ...]:
-    """The addresses of the controllers in a reply to PEER_INFO."""
+    """The addresses of the controllers in a reply to PEER_INFO. A peer without a disk names them in its refusal."""
+    match reply:
+        case [Code.REFUSED, _, [_, _, _, _, controllers, _]]:
+            return checked_addresses(controllers)
     if code_in(reply) is not Code.OK or len(reply) < 2 or type(reply[1]) is not dict:
         raise CodecError(f"not what a peer says about itself: {shown(reply)}")
     return checked_addresses(reply[1].get("controllers"))

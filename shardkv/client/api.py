@@ -20,16 +20,7 @@ from functools import partial, wraps
 from random import Random, SystemRandom
 from threading import get_ident
 from types import TracebackType
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Concatenate,
-    Literal,
-    ParamSpec,
-    Self,
-    TypeVar,
-    Unpack,
-)
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
 import trio
 
@@ -50,40 +41,17 @@ from shardkv.client.options import Where as Where
 from shardkv.client.options import _located as _located
 from shardkv.client.options import find_token as find_token
 from shardkv.client.presence import PerProcess, Presence, Present
-from shardkv.client.router import (
-    Router,
-    SingleGroupRouter,
-)
+from shardkv.client.router import Router, SingleGroupRouter
 from shardkv.client.scan import Scan
 from shardkv.client.session import get_result, read_result
 from shardkv.client.watch import Lookouts, Watch
 from shardkv.client.write_order import WriteOrder
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _advise
-from shardkv.protocol import (
-    Check,
-    Delete,
-    DeleteStep,
-    GetStep,
-    Method,
-    Put,
-    SetStep,
-    Step,
-    Transact,
-)
+from shardkv.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
-from shardkv.replies import (
-    Change,
-    KeyRead,
-    Row,
-    StepResult,
-    TxnOutcome,
-    Versioned,
-    as_number,
-    as_read,
-    ttl_ms_of,
-)
+from shardkv.replies import Change, KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
 
@@ -495,7 +463,7 @@ def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
 async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
     """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.
 
-    `where` is the address of a controller, a list of several (one that is up is enough), or the directory of the
+    `where` is the address of any peer, a list of several (one that is up is enough), or the directory of the
     cluster. Anything else raises `ValueError`. `Options` lists the other arguments. Nothing is sent before the first
     call.
 

@@ -1,8 +1,9 @@
-"""Calls to the controllers, of which the caller may know only one.
+"""Calls to the controllers, of which the caller may know only one, or only a peer of a shard group.
 
 Every peer of a cluster knows the addresses of all controllers, and tells them in its reply to PEER_INFO. A
 `ControllerCaller` asks for them with its first call, again when they are old, and whenever the controllers do not
-answer. If no controller tells it, it asks the other peers that it knows. No call waits for any of this.
+answer. If no controller tells it, it asks the other peers that it knows. No call waits for any of this. If a given
+address turns out to be a peer of a shard group, the controllers that it names take its place.
 
 **Old controllers** may come back after `shardkv ctrl rebuild`, elect a leader, and answer as if nothing had happened. Only
 the new ones know better. So peers and clients ask all (`ask_all`), and the highest epoch wins. A controller that does
@@ -11,22 +12,21 @@ not lead adds its epoch to NOT_LEADER, so one new controller is enough to outwei
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from random import Random
 from typing import Any
 
 import trio
 
-from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller
+from shardkv.client.group_caller import ATTEMPT_S, Attempt, Begun, GroupCaller, _Request
 from shardkv.client.router import FRESH_S, QUERY, QUERY_FIELDS, Router, Routing, routing_of
 from shardkv.codes import Code
 from shardkv.errors import Refused, Unavailable
 from shardkv.places import Contacts
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.net.base import CallFailed, RpcClient
+from shardkv.raftlog.net.base import CallFailed, RpcClient, WrongServer
 from shardkv.replies import code_in, controllers_in, decode_reply, leader_in, reply_array
 
 OLD_S = 60.0
@@ -35,6 +35,8 @@ SILENT_S = 1.0
 """The same while the controllers do not answer."""
 PEERS_AT_ONCE = 3
 """How many other peers are asked then. They take turns."""
+LISTED_AT_ONCE = 64
+"""The same the first time, if no controller of a file has answered: most addresses in that file may be out of date."""
 ALL_S = 1.0
 """How long `ask_all` waits for a controller that neither answers nor refuses the connection. It may be the only new one."""
 AGAIN_S = 0.2
@@ -43,6 +45,8 @@ ONLY_OLD = "only those from before the last `shardkv ctrl rebuild` have a leader
 
 AgeOf = Callable[[list[Any]], tuple[int, int]]
 """The epoch and the number of the configuration in an OK reply. Raises `CodecError`."""
+Follow = Callable[[str], Awaitable[Sequence[str]]]
+"""The addresses to ask instead of one at which no controller listens."""
 
 
 class ControllerCaller(GroupCaller):
@@ -54,6 +58,12 @@ class ControllerCaller(GroupCaller):
         listed = addresses.others if isinstance(addresses, Contacts) else ()
         self.peers: Callable[[], Sequence[tuple[int, str]]] = lambda: listed
         """Returns the group and the address of other peers of the cluster."""
+        self._is_unsure = isinstance(addresses, Contacts)
+        """Whether the addresses come from a file or a command line, and may not be those of controllers."""
+        self._guides: set[str] = set()
+        """The given addresses at which a peer of a shard group has named the controllers."""
+        self._failures: dict[str, str] = {}
+        """Why each address has given no reply, since the last reply."""
         self.epoch = 0
         """The highest that a controller has told `ask_all`."""
         self._epochs: dict[str, int] = {}
@@ -90,12 +100,40 @@ class ControllerCaller(GroupCaller):
         if attempt.reply is None:
             self._has_chosen &= not self._unheard  # the next call asks them again
             self._search()
+            whys = [self._failures[address] for address in self.addresses if address in self._failures]
+            if len(whys) + len(self._guides) > 1 and whys and not self._turned_away:
+                named = f" that {min(self._guides)} names" if self._guides else ""
+                self.why = f"found no leader among the controllers{named}: {'; '.join(whys)}"
+            while self.wrong_servers:
+                await self._follow(self.wrong_servers.popitem()[0])
         return attempt
+
+    async def answer(self, request: _Request, server: str, began: float, reply: Awaitable[Any]) -> Attempt:
+        """See `GroupCaller.answer`."""
+        attempt = await super().answer(request, server, began, reply)
+        self._failures = {**self._failures, server: attempt.why} if attempt.reply is None else {}
+        return attempt
+
+    async def _follow(self, address: str) -> Sequence[str]:
+        """The peer at this address is no controller: take those that it names instead. Returns all known addresses.
+
+        Only a given address counts, and only if it was never a controller's. Another cluster may have got any other."""
+        if address in self._given and address not in self._epochs:
+            told = await self._learn(None, address, replace=False)
+            if told and address not in told:
+                self._guides.add(address)
+                self._next_after(address)
+                self._drop({address})
+        return self.addresses
+
+    def _drop(self, addresses: set[str]) -> None:
+        self._given = tuple(address for address in self._given if address not in addresses)
+        self.addresses = tuple(address for address in self.addresses if address not in addresses)
 
     async def ask_all(self, method: int, args: list[Any], age_of: AgeOf, wait_s: float = ALL_S) -> list[Any] | None:
         """Ask all controllers at once, and the leaders that they name, until each has answered or failed, or for `wait_s`.
         Returns the newest OK reply, whose sender gets the next calls. None if there is none of the highest epoch."""
-        asking = _AskingAll(self.rpc, method, args, age_of)
+        asking = _AskingAll(self.rpc, method, args, age_of, self._follow)
         with trio.move_on_after(wait_s):
             await asking.run((*self.addresses, *self._unheard))
         self._epochs |= asking.epochs
@@ -145,7 +183,7 @@ class ControllerCaller(GroupCaller):
         not told its epoch are left out, or they would get the repeats of a call; the leader names the right ones. Raises
         `Unavailable` if new ones answer, but have no leader until the deadline."""
         self._old_s = FRESH_S  # no router looks for such a caller
-        is_lost = bool(self.peers())  # the other peers may name old controllers and new ones
+        is_lost = self._is_unsure or bool(self.peers())  # other peers may name old controllers and new ones
         if self._has_chosen or (len(self.addresses) + len(self._unheard) == 1 and not is_lost):
             return
         limit_s = inf if deadline_s is None else deadline_s
@@ -158,19 +196,20 @@ class ControllerCaller(GroupCaller):
             self.likely_leader
         }
         self._unheard = tuple(sorted({*self._unheard, *old} - self._epochs.keys()))
-        self._given = tuple(address for address in self._given if address not in old)
-        self.addresses = tuple(address for address in self.addresses if address not in old)
+        self._drop(old)
         self._has_chosen = True
 
     def _search(self) -> None:
         if trio.current_time() >= self._searched_at + SILENT_S:
             self._searched_at = trio.current_time()
-            peers, first = self.peers(), self._turns * PEERS_AT_ONCE
+            peers = [*self.peers(), *((None, address) for address in sorted(self._guides))]
+            first = self._turns * PEERS_AT_ONCE
+            count = LISTED_AT_ONCE if self._is_unsure and not (self._turns or self._epochs) else PEERS_AT_ONCE
             self._turns += 1
-            others = [peers[(first + n) % len(peers)] for n in range(min(PEERS_AT_ONCE, len(peers)))]
+            others = [peers[(first + n) % len(peers)] for n in range(min(count, len(peers)))]
             self._ask([(0, self.addresses[self._turns % len(self.addresses)]), *others], replace=False)
 
-    def _ask(self, peers: Sequence[tuple[int, str]], *, replace: bool) -> None:
+    def _ask(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
         self._asked_at = trio.current_time()
 
         async def ask_each() -> None:
@@ -180,15 +219,19 @@ class ControllerCaller(GroupCaller):
 
         self.rpc.start_soon(ask_each)
 
-    async def _learn(self, gid: int, address: str, replace: bool) -> None:
+    async def _learn(self, gid: int | None, address: str, replace: bool) -> tuple[str, ...]:
         """Take the addresses that one peer knows. Unless they `replace` the known ones, they are added: while the
         controllers are silent, nobody can tell which peer has the newest settings."""
+        timeout_s = 2 * ALL_S if gid is None else ATTEMPT_S  # a call without a group needs a new connection
         try:
-            body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=ATTEMPT_S))
+            body = reply_array(await self.rpc.call(address, Method.PEER_INFO, [], gid=gid, timeout_s=timeout_s))
+            if gid is not None and code_in(body) is Code.NOT_LEADER:  # an empty peer speaks only for itself
+                return await self._learn(None, address, replace=False)
             told = controllers_in(body)
         except (CallFailed, CodecError):
-            return
+            return ()
         self.know(told, replace=replace)
+        return told
 
     def know(self, told: Sequence[str], *, replace: bool = True) -> None:
         """A peer has told these addresses."""
@@ -205,8 +248,8 @@ def _routing_in(reply: list[Any]) -> Routing:
 class _AskingAll:
     """One question to all controllers. What they have said stays if `run` is cancelled."""
 
-    def __init__(self, rpc: RpcClient, method: int, args: list[Any], age_of: AgeOf) -> None:
-        self._rpc, self._method, self._args, self._age_of = rpc, method, args, age_of
+    def __init__(self, rpc: RpcClient, method: int, args: list[Any], age_of: AgeOf, follow: Follow) -> None:
+        self._rpc, self._method, self._args, self._age_of, self._follow = rpc, method, args, age_of, follow
         self.epochs: dict[str, int] = {}
         self.replies: dict[tuple[int, int], tuple[str, list[Any]]] = {}
         """The OK replies with their senders, by their age."""
@@ -222,16 +265,21 @@ class _AskingAll:
                 pause_s *= 2
 
     async def _ask(self, nursery: trio.Nursery, address: str) -> None:
-        with suppress(CallFailed, CodecError):
+        named: Sequence[str | None] = ()
+        try:
             body = reply_array(await self._rpc.call(address, self._method, self._args, gid=0, timeout_s=2 * ALL_S))
             if code_in(body) is Code.OK:
                 age = self._age_of(body)
                 self.replies[age], self.epochs[address] = (address, body), age[0]
             elif code_in(body) is Code.NOT_LEADER:
                 self.epochs[address] = decode_reply(body, 0).tick or 0
-                if (leader := leader_in(body)) is not None and leader not in self._is_silent:
-                    self._is_silent[leader] = True
-                    nursery.start_soon(self._ask, nursery, leader)
+                named = [leader_in(body)]
+        except (CallFailed, CodecError) as failed:
+            named = await self._follow(address) if isinstance(failed, WrongServer) else ()
+        for other in named:
+            if other is not None and other not in self._is_silent:
+                self._is_silent[other] = True
+                nursery.start_soon(self._ask, nursery, other)
         self._is_silent[address] = False
         if not any(self._is_silent.values()):
             nursery.cancel_scope.cancel()

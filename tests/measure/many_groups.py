@@ -26,6 +26,9 @@ from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cluster.remote import survey
+from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.running import RunningCluster
+from shardkv.tools.cluster.remote.unfinished import Situation
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
@@ -128,7 +131,7 @@ async def status(world: SimWorld, groups: int, shards: int) -> dict[str, Cost]:
     with meter.step(f"{IDLE_S:g} idle seconds of real peers"):
         await trio.sleep(IDLE_S)
     with meter.step("`status` asks all peers"):
-        health = await survey._settled(rpc, survey._Start(cluster.controllers))
+        health = await survey._settled(RunningCluster(rpc, KnownPeers(cluster.controllers)), Situation())
     with meter.step("`status` reads each shard"):
         health = await survey._read_shards(rpc, cluster.controllers, health)
     assert len(health.groups) == groups + 1

@@ -13,7 +13,7 @@ from shardkv.ctrler.api import Control
 from shardkv.peer.members import GroupMembers
 from shardkv.peer.status import PeerStatus
 from shardkv.protocol import Method
-from shardkv.raftlog.net.base import CallFailed, Denied
+from shardkv.raftlog.net.base import CallFailed, Denied, WrongServer
 from shardkv.raftlog.types import Member, Membership
 
 NEW_KEYS = ("members", "followers", "controllers_unheard_s")
@@ -81,6 +81,8 @@ class Peers:
             raise Denied(f"{to}: refused: no such token")
         if said is None:
             raise CallFailed("refused", sent=False)
+        if options.get("gid") not in (None, said["gid"]):
+            raise WrongServer(f"{to}: refused: this is a server of group {said['gid']}")
         if method in (Method.PEER_STATUS, Method.PEER_INFO):
             return [0, json.loads(json.dumps(said))]
         if method == Method.PEER_MEMBERS:

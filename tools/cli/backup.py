@@ -14,13 +14,14 @@ import click
 from shardkv.tools.cli.common import (
     dir_option,
     json_option,
+    known_peers,
     need_original,
     place_options,
     put_out,
     run,
-    seeds_of,
     tell,
     told_to_end,
+    with_cluster,
 )
 from shardkv.tools.cli.data import has_store
 from shardkv.tools.cluster.fork_server import load_peer_program
@@ -130,8 +131,8 @@ def backup(
         if in_folder:
             totals = _of_folder(folder, file, progress)
         elif store is None:
-            cluster, token, controllers = seeds_of(folder, connect)
-            totals = run(lambda: back_up(cluster, token, controllers, file, deadline, progress, without))
+            known = known_peers(folder, connect)
+            totals = with_cluster(known, lambda cluster: back_up(cluster, file, deadline, progress, without))
         elif others := _given("folder", "connect"):
             fail(f"--folder and {others[0]}: give only one of them", USAGE)
         else:

@@ -123,14 +123,19 @@ def up(
 async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
     """Its report, and what is unfinished."""
     from shardkv.tools.cluster.errors import ClusterError, TooFewPeers
+    from shardkv.tools.cluster.remote.running import open_cluster
     from shardkv.tools.cluster.remote.survey import left_to_do
+
+    async def left(*, is_up: bool) -> list[str]:
+        async with open_cluster(cluster._known()) as remote:
+            return [str(step) for step in await left_to_do(remote, cluster._situation(), is_up=is_up)]
 
     is_new = not (cluster.folder / MANIFEST_FILE).exists()
     try:
         report = await cluster.up(layout)
     except TooFewPeers as error:
-        raise ClusterError("; ".join(map(str, (error, *await left_to_do(cluster, is_up=False))))) from error
-    return report, [] if is_new else [str(step) for step in await left_to_do(cluster, is_up=True)]
+        raise ClusterError("; ".join([str(error), *await left(is_up=False)])) from error
+    return report, [] if is_new else await left(is_up=True)
 
 
 def _advise(folder: Path, redis: int, shards: int) -> None:

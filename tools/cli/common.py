@@ -32,7 +32,8 @@ from shardkv.user_files import BadText
 
 if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
-    from shardkv.tools.cluster.files.settings import Manifest
+    from shardkv.tools.cluster.remote.known import KnownPeers
+    from shardkv.tools.cluster.remote.running import RunningCluster
 
 INTERRUPTED = 130
 
@@ -254,51 +255,52 @@ def _token(folder: Path | None) -> Token | None:
         fail(str(error), USAGE)
 
 
-async def _found(manifest: Manifest, token: Token | None) -> tuple[str, ...]:
-    from shardkv.tools.cluster.remote.peer_calls import network
-    from shardkv.tools.cluster.remote.present import find_controllers
-
-    async with network(manifest.cluster, token) as rpc:
-        return await find_controllers(rpc, manifest)
-
-
-async def _why_silent(manifest: Manifest, token: Token | None) -> str:
+async def _why_silent(cluster: RunningCluster) -> str:
     """Empty if a peer answers."""
     from shardkv.raftlog.net.base import Denied
-    from shardkv.tools.cluster.remote.peer_calls import network
-    from shardkv.tools.cluster.remote.present import answering
 
     advice = "none of its peers runs: `shardkv up --detach` starts them"
     try:
-        async with network(manifest.cluster, token) as rpc:
-            return "" if await answering(rpc, manifest) else advice
+        return "" if any("role" in row for row in await cluster.peers()) else advice
     except Denied as why:
         return f"{why}. The token is SHARDKV_TOKEN or {TOKEN_FILE}. If the peers at its addresses are others, {advice}"
 
 
-def seeds_of(folder: Path | None, connect: str | None) -> tuple[bytes, Token | None, tuple[str, ...]]:
-    """The cluster's id (b"" if it is not known), the token to use, and the controllers' addresses, as told or as found
-    from the cluster's directory. `folder` may be None only with `connect`."""
+def known_peers(folder: Path | None, connect: str | None) -> KnownPeers:
+    """What `--dir` and `--connect` say of the cluster. `folder` may be None only with `connect`. Ends the command if it is
+    a cluster of `shardkv up` that does not run."""
+    from dataclasses import replace
+
     from shardkv.raftlog.net.address import address_list
-    from shardkv.tools.cluster.files.settings import need_manifest
+    from shardkv.tools.cluster.files.manifest import need_manifest
     from shardkv.tools.cluster.processes import is_locked
+    from shardkv.tools.cluster.remote.known import KnownPeers
 
     if connect is not None:
         try:
-            addresses = address_list(connect)
+            return KnownPeers(address_list(connect), token=_token(folder))
         except ValueError as error:
             fail(f"--connect: {error}", USAGE)
-        return b"", _token(folder), addresses
     assert folder is not None
     with one_line_errors():
         manifest = need_manifest(folder)
-        token = _token(folder)
+        known = replace(KnownPeers.of(manifest), token=_token(folder))
         if manifest.local and not any(is_locked(pid_file(folder, name)) for name in manifest.names()):
-            if why := run(lambda: _why_silent(manifest, token)):
+            if why := with_cluster(known, _why_silent):
                 fail(f"{folder}: {why}", UNREACHABLE)
             need_original(folder, only_calls=True)
-        return manifest.cluster, token, manifest.controllers if manifest.local else run(lambda: _found(manifest, token))
-    raise AssertionError("one_line_errors lets nothing end the block early")
+    return known
+
+
+def with_cluster(known: KnownPeers, work: Callable[[RunningCluster], Awaitable[T]]) -> T:
+    """`run` for work on a running cluster."""
+    from shardkv.tools.cluster.remote.running import open_cluster
+
+    async def opened() -> T:
+        async with open_cluster(known) as cluster:
+            return await work(cluster)
+
+    return run(opened)
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from shardkv.tools.cli.common import Group, client_options, one_line_errors, put_out, run, seeds_of
+from shardkv.tools.cli.common import Group, client_options, known_peers, one_line_errors, put_out, run, with_cluster
 from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.common.failure import USAGE, fail, warn
 
@@ -29,15 +29,7 @@ SILENT_S = 2.0
 
 def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
     """The result of `work` with a client of the controllers."""
-    cluster, token, controllers = seeds_of(folder, connect)
-
-    async def body() -> T:
-        from shardkv.tools.cluster.remote.peer_calls import controller_client, network
-
-        async with network(cluster, token) as rpc:
-            return await work(controller_client(rpc, controllers))
-
-    return run(body)
+    return with_cluster(known_peers(folder, connect), lambda cluster: work(cluster.controllers))
 
 
 @click.group(cls=Group)

@@ -14,12 +14,12 @@ from shardkv.tools.cli.common import (
     client_options,
     json_option,
     key_of,
+    known_peers,
     place_options,
     printable,
     put_out,
     raw,
     run,
-    seeds_of,
     tell,
     text_fields,
 )
@@ -57,20 +57,15 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
                 return await work(kv)
 
         return run(here, blocks=False)
-    cluster, token, known = seeds_of(folder, connect)
+    known = known_peers(folder, connect)
 
     async def go() -> T:
         import shardkv
 
-        controllers = known
-        if connect is not None:
-            from shardkv.tools.cluster.remote.peer_calls import controllers_at
-
-            controllers = await controllers_at(cluster, token, known)
-        options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": cluster}
-        if token is not None:
+        options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": known.cluster}
+        if (token := known.token) is not None:
             options["token"], options["ca"] = token.text, token.ca or ""
-        async with shardkv.connect(controllers, **options) as kv:
+        async with shardkv.connect(known.contacts, **options) as kv:
             return await work(kv)
 
     return run(go, blocks=False)

@@ -13,11 +13,12 @@ from shardkv.tools.cli.common import (
     client_options,
     dir_option,
     json_option,
+    known_peers,
     need_original,
     put_out,
     run,
-    seeds_of,
     tell,
+    with_cluster,
 )
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
 
@@ -67,19 +68,12 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     --json: num, shards [gid per shard], lost [gid of each group that waits for `shardkv recover`], note.
     """
     from shardkv.tools.cluster.procedures.renewal import switch_off
-    from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
     groups = {} if connect is not None else run(lambda: _prepare(folder))
-    cluster, token, controllers = seeds_of(folder, connect)
-
-    async def work() -> tuple[ShardConfig, Repair]:
-        async with network(cluster, token) as rpc:
-            config, made, retired = await _rebuild(controller_client(rpc, controllers), groups, lost, deadline)
-        if connect is None:
-            switch_off(folder, retired)
-        return config, made
-
-    config, made = run(work)
+    known = known_peers(folder, connect)
+    config, made, retired = with_cluster(known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline))
+    if connect is None:
+        switch_off(folder, retired)
     if as_json:
         put_out({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
         return

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
-from shardkv.tools.cli.common import client_options, need_original, put_out, run, seeds_of, tell
+from shardkv.tools.cli.common import client_options, known_peers, need_original, put_out, tell, with_cluster
 from shardkv.tools.cli.rebuild import confirm, yes_option
 from shardkv.tools.common.failure import USAGE, fail
 
 if TYPE_CHECKING:
     from shardkv.client.router import Routing
     from shardkv.config import ShardConfig
-    from shardkv.ctrler.api import Addresses, ControllerClient
-    from shardkv.raftlog.net.base import RpcClient
+    from shardkv.ctrler.api import Addresses
     from shardkv.tools.cluster.files.settings import Manifest
+    from shardkv.tools.cluster.remote.running import RunningCluster
     from shardkv.tools.recovery.recovery import Plan
 
 GID = click.IntRange(1, MAX_GID)
@@ -69,7 +69,6 @@ def recover(
     --json: num, shards [gid per shard], may_be_lost [text].
     """
     from shardkv.tools.cluster.procedures.renewal import switch_off
-    from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
     if not paths and not empty:
         fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", USAGE)
@@ -77,18 +76,11 @@ def recover(
         fail(f"--to {min(both)}: a lost group never serves again; take a new number", USAGE)
     if connect is None:
         need_original(folder)
-    cluster, token, controllers = seeds_of(folder, connect)
     order = _Order(sorted(set(gids)), paths, empty, sorted(set(targets)), yes, None if connect else folder, deadline)
-
-    async def work() -> tuple[ShardConfig, list[str]]:
-        async with network(cluster, token) as rpc:
-            with ExitStack() as stack:
-                done = await _recover(order, rpc, controller_client(rpc, controllers), stack)
-        if connect is None:
-            switch_off(folder, gids)
-        return done
-
-    config, losses = run(work)
+    with ExitStack() as stack:
+        config, losses = with_cluster(known_peers(folder, connect), lambda remote: _recover(order, remote, stack))
+    if connect is None:
+        switch_off(folder, gids)
     if as_json:
         put_out({"num": config.num, "shards": config.shards, "may_be_lost": losses})
         return
@@ -110,9 +102,7 @@ class _Order:
     deadline: float | None
 
 
-async def _recover(
-    order: _Order, rpc: RpcClient, client: ControllerClient, stack: ExitStack
-) -> tuple[ShardConfig, list[str]]:
+async def _recover(order: _Order, remote: RunningCluster, stack: ExitStack) -> tuple[ShardConfig, list[str]]:
     from shardkv.ctrler import api
     from shardkv.peer.replica import wall_ms
     from shardkv.tools.cluster.files.settings import need_manifest
@@ -120,8 +110,9 @@ async def _recover(
     from shardkv.tools.recovery.recovery import DEADLINE_S, Recovery
 
     manifest = None if order.folder is None else need_manifest(order.folder)
+    client = remote.controllers
     routing = await client.routing()
-    await _require_stopped(rpc, routing, manifest, order.lost)
+    await _require_stopped(remote, routing, order.lost)
     tell("reading the copies")
     cluster = Cluster(await api.cluster_id(client), len(routing.current.shards), order.lost)
     sources = open_sources(stack, order.paths, cluster, wall_ms)
@@ -137,16 +128,16 @@ async def _recover(
     return await recovery.carry_out(plan, new_groups), losses
 
 
-async def _require_stopped(rpc: RpcClient, routing: Routing, manifest: Manifest | None, lost: Collection[int]) -> None:
+async def _require_stopped(remote: RunningCluster, routing: Routing, lost: Collection[int]) -> None:
     import trio
 
     from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 
     addresses = {at for gid in lost for at in routing.addresses.get(gid, ())}
-    addresses |= {at for gid in lost if manifest and gid in manifest.groups for at in manifest.groups[gid].addresses}
+    addresses |= {at for gid in lost for at in remote.known.listed.get(gid, {}).values()}
     for pause_s in (0.0, END_S):  # a peer that was told to stop takes a moment
         await trio.sleep(pause_s)
-        statuses = await peer_statuses(rpc, {at: at for at in sorted(addresses)})
+        statuses = await peer_statuses(remote.rpc, {at: at for at in sorted(addresses)})
         if not (running := sorted(status["name"] for status in statuses.values() if status["gid"] in lost)):
             return
     fail(

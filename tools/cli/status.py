@@ -7,13 +7,15 @@ import re
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, run, seeds_of, tell
+from shardkv.tools.cli.common import dir_option, json_option, known_peers, run, tell, with_cluster
+from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_keys
 
 if TYPE_CHECKING:
@@ -45,14 +47,19 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
     level level_max members followers controllers_unheard_s refusal free_bytes.
     """
+    from shardkv.tools.cluster.copies import copy_text, running_elsewhere
     from shardkv.tools.cluster.local import LocalCluster
-    from shardkv.tools.cluster.remote.survey import survey, survey_at
+    from shardkv.tools.cluster.remote.survey import survey
+    from shardkv.tools.cluster.remote.unfinished import Situation
 
     if connect is None:
-        health = run(lambda: survey(LocalCluster(folder, tell)))
+        local = LocalCluster(folder, tell)
+        if elsewhere := run(lambda: running_elsewhere(local)):
+            warn(copy_text(local, elsewhere))
+        known, situation = replace(local._known(), elsewhere=frozenset(elsewhere.values())), local._situation()
     else:
-        cluster, token, seeds = seeds_of(folder, connect)
-        health = run(lambda: survey_at(cluster, token, seeds))
+        known, situation = known_peers(folder, connect), Situation()
+    health = with_cluster(known, lambda cluster: survey(cluster, situation))
     for line in _objects(health) if as_json else _lines(health):
         click.echo(line)
     sys.exit(int(not health.is_fine()))

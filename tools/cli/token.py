@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shardkv.tools.cli.common import Group, client_options, put_out, seeds_of
+from shardkv.tools.cli.common import Group, client_options, known_peers, put_out, with_cluster
 from shardkv.tools.cli.ctrl import ask_controllers
 from shardkv.tools.cli.streams import OutputLost, others_may_read_output
 from shardkv.tools.common.failure import MAYBE, fail, warn
 
 if TYPE_CHECKING:
-    from shardkv.ctrler.api import ControllerClient
+    from shardkv.tools.cluster.remote.running import RunningCluster
 
 ROLES = ("read", "write", "admin")
 CONTROLLERS_S = 10.0
@@ -49,17 +49,16 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     """
     from shardkv.raftlog.net.access import Role
     from shardkv.tools.cluster.files.settings import new_token
-    from shardkv.tools.cluster.remote.peer_calls import wait_until_known
+    from shardkv.tools.cluster.remote.peer_calls import running, wait_until_known
 
-    _, own, controllers = seeds_of(folder, connect)
-    made = new_token(None if own is None else own.encrypt)
+    known = known_peers(folder, connect)
+    made = new_token(None if known.token is None else known.token.encrypt)
 
-    async def work(client: ControllerClient) -> None:
-        await client.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLERS_S)
-        addresses = (await client.routing(deadline_s=deadline or CONTROLLERS_S)).addresses
-        await wait_until_known(made, {*controllers, *(address for group in addresses.values() for address in group)})
+    async def work(cluster: RunningCluster) -> None:
+        await cluster.controllers.grant(name, made, Role[role.upper()], deadline_s=deadline or CONTROLLERS_S)
+        await wait_until_known(made, [row["address"] for row in running(await cluster.peers())])
 
-    ask_controllers(folder, connect, work)
+    with_cluster(known, work)
     try:
         put_out({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
     except OutputLost as error:

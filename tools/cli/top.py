@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -21,7 +22,8 @@ from shardkv.raftlog.net.base import NetworkError
 from shardkv.tools.cli.common import dir_option, json_option, need_original, one_line_errors, put_out, run
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.remote.peer_calls import PeerRow, controller_client, network, state_word
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, state_word
+from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
 if TYPE_CHECKING:
@@ -86,12 +88,9 @@ async def take_sample(cluster: LocalCluster) -> Sample:
         found[0] = await cluster.status()
 
     async def change() -> None:
-        async with network(cluster.manifest.cluster, cluster.manifest.token) as rpc:
-            client = controller_client(rpc, cluster.manifest.groups[0].addresses)
-            try:
-                found[1] = await client.status(deadline_s=CHANGE_DEADLINE_S)
-            except (KvError, NetworkError):
-                found[1] = None
+        async with open_cluster(cluster.manifest) as remote:
+            with suppress(KvError, NetworkError):
+                found[1] = await remote.controllers.status(deadline_s=CHANGE_DEADLINE_S)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)

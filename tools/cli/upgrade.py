@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from shardkv.tools.cli.common import dir_option, json_option, one_line_errors, put_out, run, seeds_of, tell
+from shardkv.tools.cli.common import dir_option, json_option, known_peers, one_line_errors, put_out, tell, with_cluster
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail
 
 
@@ -56,8 +56,7 @@ def _raise_level(connect: str | None, folder: Path) -> tuple[int, bool]:
     from shardkv.tools.cluster.procedures.rolling_upgrade import NotUpgraded, raise_level, stored_level
 
     try:
-        cluster, token, seeds = seeds_of(folder, connect)
-        level, raised = run(lambda: raise_level(cluster, token, seeds, tell))
+        level, raised = with_cluster(known_peers(folder, connect), lambda cluster: raise_level(cluster, tell))
     except NotUpgraded as obstacle:
         fail(str(obstacle), NEGATIVE)
     except Failure as failure:

@@ -16,7 +16,7 @@ import shutil
 import signal
 import time
 from abc import ABCMeta
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -26,10 +26,10 @@ import trio
 from shardkv.failures import FAILED
 from shardkv.peer.settings import PeerSettings, Tuning
 from shardkv.peer.status import PeerStatus
-from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, peer_name, settings_file, split_name
+from shardkv.places import LOCK_FILE, MANIFEST_FILE, PEER_PREFIX, settings_file, split_name
 from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
-from shardkv.raftlog.net.base import Denied, RpcClient
+from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
@@ -60,6 +60,7 @@ from shardkv.tools.cluster.processes import (
     last_error,
     take_lock,
 )
+from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.peer_calls import (
     POLL_S,
     PeerRow,
@@ -72,7 +73,8 @@ from shardkv.tools.cluster.remote.peer_calls import (
     peer_statuses,
     shut_down,
 )
-from shardkv.tools.cluster.remote.present import catch_up, present_peers, refuse_unlisted
+from shardkv.tools.cluster.remote.present import catch_up, refuse_unlisted
+from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_members
@@ -205,16 +207,6 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """The addresses by name, of one group or of all."""
         return self.manifest.addresses(gid)
 
-    async def present_addresses(self) -> dict[str, str]:
-        """The addresses of all peers by name. A cluster of `shardkv init` may have been changed from another copy of its
-        files, so the cluster is asked."""
-        manifest = self.manifest
-        if manifest.local:
-            return self.addresses()
-        async with network(manifest.cluster, manifest.token) as rpc:
-            groups = await present_peers(rpc, manifest)
-        return {peer_name(gid, peer): address for gid, peers in groups.items() for peer, address in peers.items()}
-
     def settings(self, name: str) -> PeerSettings:
         """The settings of a peer."""
         return replace(self.manifest.settings(self.folder, *self._numbers(name)), routes=self.routes.get(name, {}))
@@ -229,6 +221,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     def running(self, gid: int | None = None) -> list[str]:
         """The names of the peers whose processes are running, of one group or of all."""
         return [name for name in self.manifest.names(gid) if self.process(name).is_running()]
+
+    def _known(self) -> KnownPeers:
+        """The peers of the file, with their processes if `up` runs them."""
+        manifest = self.manifest
+        here = manifest.addresses() if manifest.local else {}
+        paused = frozenset(address for name, address in here.items() if self.process(name).is_paused())
+        return replace(KnownPeers.of(manifest), pids={name: self.process(name).pid() for name in here}, paused=paused)
 
     def _situation(self) -> Situation:
         """What the directory shows. Only one of `up` has all peers, so only there is a group known to be down."""
@@ -522,10 +521,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """End every peer. Returns the names of those that were running. Nothing is lost: acknowledged writes are
         already on the disks."""
         if not self.manifest.local:
-            addresses = await self.present_addresses()
-            names = [name for name, address in addresses.items() if await self._ask_to_end(address)]
-            await self._require_ended({name: at for name, at in addresses.items() if name not in names})
-            return names
+            async with open_cluster(self.manifest) as remote:
+                return await remote.stop(await remote.addresses())
         with self.locked():
             names = self.running()
             await self._end(names)
@@ -567,23 +564,22 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     async def status(self) -> list[PeerRow]:
         """The state of every peer."""
-        manifest = self.manifest
-        addresses = await self.present_addresses()
-        paused = {name for name in addresses if manifest.local and self.process(name).is_paused()}
+        known, addresses = self._known(), self.addresses()
         denied: dict[str, str] = {}
-        async with network(manifest.cluster, manifest.token) as rpc:
-            asked = {name: at for name, at in addresses.items() if name not in paused}
-            answers = await peer_statuses(rpc, asked, denied=denied)
+        async with open_cluster(known) as remote:
+            if not known.local:
+                return await remote.peers()
+            asked = {name: at for name, at in addresses.items() if at not in known.paused}
+            answers = await peer_statuses(remote.rpc, asked, denied=denied)
         found = []
         for name, address in addresses.items():
             gid, peer = split_name(name) or self._numbers(name)
             row = peer_row(gid, peer, address, answers.get(name), denied.get(name))
-            if manifest.local:
-                row["pid"] = self.process(name).pid()
-                if row["pid"] is None:
-                    row["state"] = "dead" if manifest.groups[gid].active else "removed"
-                elif name in paused:
-                    row["state"] = "paused"
+            row["pid"] = self.process(name).pid()
+            if row["pid"] is None:
+                row["state"] = "removed" if gid in known.retired else "dead"
+            elif address in known.paused:
+                row["state"] = "paused"
             found.append(row)
         return found
 
@@ -629,32 +625,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
     async def stop(self, name: str) -> None:
         """Let one peer hand over leadership and end."""
         if not self.manifest.local:
-            address = (await self.present_addresses()).get(name) or self.address(name)
-            if not await self._ask_to_end(address):
-                await self._require_ended({name: address})
-                raise ClusterError(f"{name} does not answer at {address}")
-            async with network(self.manifest.cluster, self.manifest.token) as rpc:
+            async with open_cluster(self.manifest) as remote:
+                address = (await remote.addresses()).get(name)
+                if address is None or not await remote.stop({name: address}):
+                    raise ClusterError(f"{name} does not answer at {address or self.address(name)}")
                 with trio.move_on_after(HAND_OVER_S):  # so that it can be started again at once
-                    while await peer_status(rpc, address) is not None:
+                    while await peer_status(remote.rpc, address) is not None:
                         await trio.sleep(ASK_AGAIN_S)
             return
         self._running(name)
         await self._end([name])
-
-    async def _ask_to_end(self, address: str) -> bool:
-        """Ask a peer on another machine to end. False if it does not answer. It may still take a moment."""
-        async with network(self.manifest.cluster, self.manifest.token) as rpc:
-            return await shut_down(rpc, address)
-
-    async def _require_ended(self, addresses: Mapping[str, str]) -> None:
-        """Raises `ClusterError` if one of these peers is there."""
-        why: dict[str, str] = {}
-        async with network(self.manifest.cluster, self.manifest.token) as rpc:
-            with suppress(Denied):
-                answering = await peer_statuses(rpc, addresses, denied=why)
-                why |= dict.fromkeys(answering, "this needs a token with the role admin")
-        if why:
-            raise ClusterError(f"not stopped: {', '.join(sorted(why))}: {why[min(why)]}")
 
     async def start(self, name: str, limit_s: float = USABLE_S) -> None:
         """Start one peer, and wait until it listens."""
@@ -704,14 +684,13 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         with self.locked(there=True):
             await self._refuse_retired(gid)
             manifest, report = self._start_group(gid, replicas)
-            async with network(manifest.cluster, manifest.token) as rpc:
+            async with open_cluster(manifest) as remote:
                 try:
                     with trio.fail_after(limit_s):
-                        await self.wait_leaders(rpc, [gid], report)
-                        client = controller_client(rpc, manifest.controllers)
-                        if gid not in (await client.query()).groups:
+                        await self.wait_leaders(remote.rpc, [gid], report)
+                        if gid not in (await remote.controllers.query()).groups:
                             self.tell(f"group {gid} joins")
-                            await client.join({gid: manifest.groups[gid].addresses})
+                            await remote.controllers.join({gid: manifest.groups[gid].addresses})
                 except trio.TooSlowError:
                     raise ClusterError(f"group {gid} has not joined after {limit_s:.0f} s") from None
 
@@ -721,8 +700,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
         manifest = self.manifest
         if gid in manifest.groups and not manifest.groups[gid].active and self.running(0):
-            async with network(manifest.cluster, manifest.token) as rpc:
-                if gid in (await repairs(controller_client(rpc, manifest.controllers)))[1]:
+            async with open_cluster(manifest) as remote:
+                if gid in (await repairs(remote.controllers))[1]:
                     raise WrongCall(f"group {gid} was given up, and its number is not used again: take another one")
 
     def _start_group(self, gid: int, replicas: int) -> tuple[Manifest, UpReport]:
@@ -754,10 +733,10 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             if gid == 0 or gid not in manifest.groups:
                 known = ", ".join(str(known) for known in manifest.groups if known)
                 raise WrongCall(f"there is no shard group {gid}: there are {known}")
-            async with network(manifest.cluster, manifest.token) as rpc:
+            async with open_cluster(manifest) as remote:
                 try:
                     with trio.fail_after(limit_s):
-                        client = controller_client(rpc, manifest.controllers)
+                        client = remote.controllers
                         routing = await client.routing()
                         # A change that adds the group may still run. It would never end without the group's peers.
                         groups = {*routing.current.groups, *(routing.next.groups if routing.next else ())}

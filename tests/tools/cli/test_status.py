@@ -13,10 +13,14 @@ from shardkv.client.router import Routing
 from shardkv.errors import Refused
 from shardkv.peer.status import PATIENCE_S, WRITES_LOST
 from shardkv.places import split_name
+from shardkv.tools.cli import common
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
 from shardkv.tools.cluster.procedures.members import refuse_if_needed
-from shardkv.tools.cluster.remote import survey
+from shardkv.tools.cluster.remote import running, survey
+from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.running import RunningCluster
+from shardkv.tools.cluster.remote.unfinished import Situation
 from tests.support.fake_peers import THREE, Peers, address, config, virtually
 
 
@@ -25,10 +29,10 @@ def status(monkeypatch, tmp_path):
     """Runs the command. With `listed`, in a directory whose `cluster.toml` has these groups with so many peers."""
     real_run = command.run
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(command, "run", lambda work: real_run(lambda: trio.to_thread.run_sync(virtually, work)))
+    monkeypatch.setattr(common, "run", lambda work: real_run(lambda: trio.to_thread.run_sync(virtually, work)))
 
     def run(peers, listed=None):
-        monkeypatch.setattr(survey, "network", lambda cluster, token: nullcontext(peers))
+        monkeypatch.setattr(running, "network", lambda cluster, token: nullcontext(peers))
         groups = {
             gid: GroupSpec.fresh(tuple(address(gid, n) for n in range(n))) for gid, n in (listed or {0: 1}).items()
         }
@@ -241,11 +245,15 @@ def test_a_peer_of_another_cluster_at_a_members_address_is_no_member(status):
     assert status(peers, {0: 1}).problems == {(1, 2): ["silent"]}
 
 
+def settled(peers, known, only=None):
+    return virtually(survey._settled, RunningCluster(peers, known), Situation(), only)
+
+
 def test_a_group_says_whether_it_can_do_without_a_peer():
     peers = Peers(THREE)
     peers.said[1, 2]["leader"] = None
-    start = survey._Start([address(0, 0)], {(1, 1): address(1, 1)})
-    group = virtually(survey._settled, peers, start, 1).groups[1]
+    start = KnownPeers([address(0, 0)], {1: {1: address(1, 1)}})
+    group = settled(peers, start, 1).groups[1]
     assert [group.survives(stopped=peer) for peer in range(3)] == [-1, -1, 0]
     assert [group.survives(removed=peer) for peer in range(3)] == [-1, -1, 0]
 
@@ -253,7 +261,7 @@ def test_a_group_says_whether_it_can_do_without_a_peer():
 def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
     peers = Peers(THREE)
     peers.said[1, 0]["followers"] = [[1, None, 0], [2, "behind", 9000]]
-    group = virtually(survey._settled, peers, survey._Start([address(0, 0)]), 1).groups[1]
+    group = settled(peers, KnownPeers([address(0, 0)]), 1).groups[1]
     with pytest.raises(Refused, match=r"only 1 of 2 voters .* server-1-2 \(behind\)"):
         refuse_if_needed(group, 1)
     refuse_if_needed(group, 2)
@@ -263,16 +271,16 @@ def test_no_peer_is_removed_while_another_that_must_stay_is_behind():
 def test_a_group_that_the_file_has_given_up_is_unused_also_without_a_configuration(retired):
     peers = Peers({0: [0]})
     peers.routing = Routing(config(0, 0, 0), None, {})
-    start = survey._Start((), {(gid, 0): address(gid, 0) for gid in (0, 1)}, retired=retired)
-    assert virtually(survey._settled, peers, start).unused == retired
+    start = KnownPeers((), {gid: {0: address(gid, 0)} for gid in (0, 1)}, retired=retired)
+    assert settled(peers, start).unused == retired
 
 
 def test_a_paused_and_a_dead_peer_do_not_count():
-    listed = {(gid, peer): address(gid, peer) for gid, peers in {0: [0], 1: range(5)}.items() for peer in peers}
+    listed = {gid: {peer: address(gid, peer) for peer in range(count)} for gid, count in {0: 1, 1: 5}.items()}
     peers = Peers({0: [0], 1: [0, 1, 2, 3, 4]})
     del peers.said[1, 4]
-    start = survey._Start((), listed, dict.fromkeys(listed, 77) | {(1, 4): None}, frozenset({(1, 3)}))
-    health = virtually(survey._settled, peers, start)
+    start = KnownPeers((), listed, pids={"server-1-3": 77, "server-1-4": None}, paused=frozenset({address(1, 3)}))
+    health = settled(peers, start)
     assert [list(found) for _, found in sorted(health.groups[1].problems.items())] == [[], [], [], ["paused"], ["dead"]]
     assert health.groups[1].survives() == 0 and not health.is_fine()
 

@@ -18,7 +18,7 @@ import pytest
 import shardkv
 from shardkv.client.api import _located, find_token
 from shardkv.raftlog.net.access import Token
-from shardkv.tools.cli.common import seeds_of
+from shardkv.tools.cli.common import known_peers
 from shardkv.tools.cluster.files.settings import certificate_files, need_manifest
 from shardkv.tools.cluster.processes import serve_command
 from tests.raftlog.net.worlds import signed
@@ -99,7 +99,7 @@ def test_the_authority_is_found_wherever_the_token_is_from(tmp_path: Path, monke
         return token.ca
 
     monkeypatch.setenv("SHARDKV_TOKEN", text)
-    assert authority(seeds_of(tmp_path, "127.0.0.1:1")[1]) == ca
+    assert authority(known_peers(tmp_path, "127.0.0.1:1").token) == ca
     monkeypatch.setenv("SHARDKV_DIR", str(tmp_path))
     assert authority(find_token()) == authority(find_token(text=text)) == ca
     assert _located("127.0.0.1:1", {"ca": None})[1]["ca"] == ca

@@ -21,7 +21,6 @@ from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.procedures.renewal import renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
-from shardkv.tools.cluster.remote import present
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from tests.support.cli import call
 from tests.support.waiting import LIMIT_S, until
@@ -233,8 +232,7 @@ def renew_the_controllers(site: Site, at: list[str]) -> None:
 
 @pytest.mark.process
 @pytest.mark.slow
-def test_commands_go_on_asking_peers_that_do_not_know_the_controllers_yet(site, at, monkeypatch) -> None:
-    """The first answers of the peers are hidden, as if they had only just started."""
+def test_commands_find_the_controllers_through_the_other_peers_of_an_old_file(site, at) -> None:
     for name in site.manifest.names():
         site.copy(name, site.first)
         site.serve(name, "--new")
@@ -242,11 +240,6 @@ def test_commands_go_on_asking_peers_that_do_not_know_the_controllers_yet(site, 
     site.run("ctrl join 1")
     desk = site.desk()
     (desk / "cluster.toml").write_text((desk / "cluster.toml").read_text().replace(at[0], at[4]))
-
-    async def nobody(*_):
-        return []
-
-    monkeypatch.setattr(present, "answering", nobody)
     shardkv("put color blue", desk)
     assert json.loads(shardkv("ctrl query --json", desk))["shards"] == [1, 1]
     assert site.run("get color").strip() == "blue"

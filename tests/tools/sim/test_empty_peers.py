@@ -17,6 +17,9 @@ from shardkv.raftlog.types import LogId, Mode
 from shardkv.tools.cluster.procedures import empty_peer
 from shardkv.tools.cluster.remote import survey
 from shardkv.tools.cluster.remote.health import Health
+from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.running import RunningCluster
+from shardkv.tools.cluster.remote.unfinished import Situation
 from shardkv.tools.sim.cluster import SimCluster, start_cluster
 from shardkv.tools.sim.disk import DiskConditions
 from shardkv.tools.sim.group import SimGroup
@@ -50,8 +53,8 @@ async def emptied(group: SimGroup, peers: Iterable[int], **options: object) -> A
 async def status(cluster: SimCluster, seeds: Iterable[str] = ()) -> Health:
     host = cluster._client_host()
     host.role = Role.ADMIN
-    start = survey._Start([*seeds] or cluster.controllers)
-    return await survey._settled(cluster._world.net.rpc(host), start)
+    known = KnownPeers([*seeds] or cluster.controllers)
+    return await survey._settled(RunningCluster(cluster._world.net.rpc(host), known), Situation())
 
 
 async def read(cluster: SimCluster) -> bytes | str:

@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from shardkv.tools.cli.common import Commands, put_out
+from shardkv.tools.cli.common import Commands, known_peers, put_out, with_cluster
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.common.failure import USAGE, fail, warn
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -55,9 +55,6 @@ SECTIONS = {
     },
 }
 """What `shardkv inspect --help` lists, see `cli.common.Sections`."""
-
-ANSWER_S = 5.0
-"""How long the controllers may take to say who is in the cluster."""
 
 
 class _Inspect(Commands):
@@ -141,7 +138,7 @@ def paths(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--connect",
         metavar="HOST:PORT,...",
-        help="All peers of the running cluster with these controllers, over the network.",
+        help="All peers of the running cluster that has these peers, over the network.",
     )
     @wraps(command)
     def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
@@ -201,15 +198,5 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
 
 def _running_peers(connect: str) -> list[Path]:
     """The addresses of all peers of the cluster, by group. Ends the program if no controller answers."""
-    from shardkv.tools.cli.common import run, seeds_of
-    from shardkv.tools.cluster.remote.peer_calls import controller_client, network
-
-    cluster, token, controllers = seeds_of(None, connect)
-
-    async def ask() -> list[Path]:
-        async with network(cluster, token) as rpc:
-            routing = await controller_client(rpc, controllers).routing(deadline_s=ANSWER_S)
-        groups = [addresses for gid, addresses in sorted(routing.addresses.items()) if gid]
-        return [Path(address) for addresses in (controllers, *groups) for address in addresses]
-
-    return run(ask)
+    rows = with_cluster(known_peers(None, connect), lambda cluster: cluster.serving_peers())
+    return [Path(row["address"]) for row in rows if row["address"]]

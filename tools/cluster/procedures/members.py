@@ -20,7 +20,7 @@ from shardkv.peer.members import GroupMembers, change_members
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
 from shardkv.protocol import Method
 from shardkv.raftlog.net.address import parse_address
-from shardkv.raftlog.net.base import Denied, RpcClient
+from shardkv.raftlog.net.base import Denied
 from shardkv.raftlog.types import NEEDS_UPGRADE, LogId
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
@@ -35,15 +35,9 @@ from shardkv.tools.cluster.procedures.new_files import (
 )
 from shardkv.tools.cluster.processes import PeerProcess, free_ports, has_data, is_vacant
 from shardkv.tools.cluster.remote.health import STILL_COUNTS, GroupHealth
-from shardkv.tools.cluster.remote.peer_calls import (
-    controller_client,
-    locate_group,
-    network,
-    peer_status,
-    peer_statuses,
-    running,
-)
+from shardkv.tools.cluster.remote.peer_calls import peer_status, peer_statuses, running
 from shardkv.tools.cluster.remote.present import as_told, catch_up
+from shardkv.tools.cluster.remote.running import RunningCluster, open_cluster
 from shardkv.tools.cluster.remote.survey import survey_group
 from shardkv.tools.common.failure import warn
 
@@ -57,11 +51,11 @@ ASK_AGAIN_S = 0.05
 class _Change:
     """A change of one peer. Use it with the cluster's lock."""
 
-    def __init__(self, cluster: LocalCluster, rpc: RpcClient, name: str) -> None:
+    def __init__(self, cluster: LocalCluster, remote: RunningCluster, name: str) -> None:
         numbers, manifest = split_name(name), cluster.manifest
         if numbers is None:
             raise WrongCall(f"{name!r:.60} is not the name of a peer: that is server-GROUP-NUMBER")
-        self.cluster, self.rpc, self.name = cluster, rpc, name
+        self.cluster, self.remote, self.name = cluster, remote, name
         self.gid, self.peer = numbers
         if self.gid not in manifest.groups or not manifest.groups[self.gid].active:
             where = "" if manifest.local else f" in {MANIFEST_FILE}, and the controllers name none that answers"
@@ -71,15 +65,14 @@ class _Change:
 
     async def members(self, since: int = 0) -> GroupMembers:
         """The members as of this index, or later."""
-        manifest = self.cluster.manifest
-        listed = manifest.groups[self.gid].addresses
+        listed = self.cluster.manifest.groups[self.gid].addresses
         with trio.move_on_after(AGREE_S):
             while True:
-                found = await locate_group(self.rpc, self.gid, listed, self.cluster.addresses().values())
+                found = await self.remote.members(self.gid)
                 if found is not None and found.commit >= since:
                     return found
                 if not since:
-                    statuses = await peer_statuses(self.rpc, self.cluster.addresses(self.gid))
+                    statuses = await peer_statuses(self.remote.rpc, self.cluster.addresses(self.gid))
                     if statuses and all("members" not in status for status in statuses.values()):
                         raise WrongCall(NEEDS_UPGRADE)
                     if not statuses:
@@ -91,7 +84,7 @@ class _Change:
         """Have the group commit the change. Raises `Refused`."""
         try:
             return await change_members(
-                self.rpc, self.gid, list(found.addresses.values()), method, [self.peer, *args], AGREE_S
+                self.remote.rpc, self.gid, list(found.addresses.values()), method, [self.peer, *args], AGREE_S
             )
         except Unavailable as error:
             raise ClusterError(f"{error}. The change may still happen: run this command again") from error
@@ -151,21 +144,21 @@ async def add_peer(cluster: LocalCluster, name: str, address: str | None = None,
     with cluster.locked(there=True):
         await catch_up(cluster.folder)
         manifest = cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
-            change = _Change(cluster, rpc, name)
+        async with open_cluster(manifest) as remote:
+            change = _Change(cluster, remote, name)
             found = await change.members()
             address = _address_for(change, found, address)
             manifest.settings(cluster.folder, change.gid, manifest.groups[change.gid].peers[0])  # the secrets are here
             if found.membership.is_voter(change.peer):
                 await change.write(change.planned(found, {change.peer: address}), found)
-                if await peer_status(rpc, address) is None:
+                if await peer_status(remote.rpc, address) is None:
                     warn(f"{name} is a voter already, but does not answer at {address}: see `shardkv status`")
                 return True
             await (_add_here if manifest.local else _add_elsewhere)(change, found, address)
     if not (manifest.local or wait):
         return False
-    async with network(manifest.cluster, manifest.token) as rpc:  # without the lock: others may have to be started
-        await _until_it_votes(_Change(cluster, rpc, name))
+    async with open_cluster(cluster.manifest) as remote:  # without the lock: others may have to be started
+        await _until_it_votes(_Change(cluster, remote, name))
     return True
 
 
@@ -240,13 +233,12 @@ async def remove_peer(cluster: LocalCluster, name: str) -> None:
     directory is kept as NAME.removed. Raises as `add_peer`."""
     with cluster.locked(there=True):
         await catch_up(cluster.folder)
-        manifest = cluster.manifest
-        async with network(manifest.cluster, manifest.token) as rpc:
-            change = _Change(cluster, rpc, name)
+        async with open_cluster(cluster._known()) as remote:
+            change = _Change(cluster, remote, name)
             found = await change.members()
             if not _gone(found, change.peer):
                 await _until_known(change, found)
-                refuse_if_needed(await survey_group(cluster, change.gid), change.peer)
+                refuse_if_needed(await survey_group(remote, change.gid), change.peer)
                 cluster.tell(f"group {change.gid} removes {name}")
                 found = await change.members((await change.commit(found, Method.PEER_REMOVE)).index)
             await change.write(change.planned(found, {}), found)
@@ -265,14 +257,12 @@ async def _until_known(change: _Change, found: GroupMembers) -> None:
 
 async def _are_known(change: _Change, addresses: Collection[str]) -> bool:
     """One would do, but may fail."""
-    cluster = change.cluster
     if change.gid:
         with suppress(KvError):
-            routing = await controller_client(change.rpc, cluster.manifest.controllers).routing(deadline_s=KNOWN_S / 5)
+            routing = await change.remote.controllers.routing(deadline_s=KNOWN_S / 5)
             return set(addresses) <= set(routing.addresses.get(change.gid, addresses))
         return False
-    statuses = await peer_statuses(change.rpc, await cluster.present_addresses())
-    return all(set(addresses) <= set(status["controllers"]) for status in statuses.values() if status["gid"])
+    return all(set(addresses) <= set(row["controllers"]) for row in running(await change.remote.peers()) if row["gid"])
 
 
 # --- a majority without the peer -------------------------------------------------------------------------------------
@@ -285,7 +275,8 @@ async def stop_warning(cluster: LocalCluster, name: str) -> str:
         return ""
     gid, peer = numbers
     try:
-        group = await survey_group(cluster, gid)
+        async with open_cluster(cluster._known()) as remote:
+            group = await survey_group(remote, gid)
     except Unavailable:  # there is no such group, which the command says
         return ""
     except Denied as refusal:

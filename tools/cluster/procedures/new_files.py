@@ -27,8 +27,9 @@ from shardkv.tools.cluster.files.settings import (
 from shardkv.tools.cluster.files.toml_file import write_durably
 from shardkv.tools.cluster.local import LocalCluster
 from shardkv.tools.cluster.old_keys import refuse_half_restored
-from shardkv.tools.cluster.remote.peer_calls import controller_client, leader_among, network
-from shardkv.tools.cluster.remote.present import answering, catch_up, present_group, refuse_unlisted
+from shardkv.tools.cluster.remote.peer_calls import leader_among, running
+from shardkv.tools.cluster.remote.present import catch_up, present_group, refuse_unlisted
+from shardkv.tools.cluster.remote.running import open_cluster
 from shardkv.tools.common.failure import warn
 
 CA_KEY = "ca.key"
@@ -112,8 +113,8 @@ async def refuse_if_used(folder: Path, joining: int) -> None:
     refuse_half_restored(manifest)
     if manifest.published:
         raise Refused(f"the cluster has had a configuration: {REBUILD_THEM}")
-    async with network(manifest.cluster, manifest.token) as rpc:
-        for status in await answering(rpc, manifest):
+    async with open_cluster(manifest) as remote:
+        for status in running(await remote.peers()):
             if status["gid"] not in (0, joining) and any(state != "absent" for _, state, *_ in status["shards"]):
                 raise Refused(f"group {status['gid']} has had shards: {REBUILD_THEM}")
 
@@ -127,18 +128,18 @@ async def add_group_elsewhere(cluster: LocalCluster, gid: int, addresses: Sequen
         if routing is None or not routing.current.num:
             refuse_half_restored(manifest)
         if routing is not None:
-            async with network(manifest.cluster, manifest.token) as rpc:
-                await _refuse_taken(controller_client(rpc, manifest.controllers), routing, manifest, gid, addresses)
+            async with open_cluster(manifest) as remote:
+                await _refuse_taken(remote.controllers, routing, manifest, gid, addresses)
             if gid in routing.current.groups:
                 return True
         is_new = gid not in manifest.groups
         manifest = _write_group(cluster.folder, manifest, gid, tuple(addresses))
     if is_new and routing is None:
         warn(f"the controllers do not answer: only {MANIFEST_FILE} says that there is no group {gid} yet")
-    async with network(manifest.cluster, manifest.token) as rpc:
-        if await leader_among(rpc, cluster.addresses(gid)) is None:
+    async with open_cluster(manifest) as remote:
+        if await leader_among(remote.rpc, cluster.addresses(gid)) is None:
             return False
-        client = controller_client(rpc, manifest.controllers)
+        client = remote.controllers
         config = await client.query()
         if gid not in config.groups:
             if not config.num:

@@ -43,8 +43,8 @@ from shardkv.tools.cluster.procedures.new_files import (
     write_first_file,
 )
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_statuses
-from shardkv.tools.cluster.remote.present import answering, find_controllers
+from shardkv.tools.cluster.remote.peer_calls import network, peer_statuses
+from shardkv.tools.cluster.remote.running import open_cluster
 
 ASK_S = 3.0
 """How long the old controllers get to show that they work."""
@@ -65,10 +65,10 @@ def are_lost(cluster: LocalCluster) -> bool:
 
 async def refuse_if_working(manifest: Manifest) -> None:
     """Raise `WrongCall` if the controllers answer with a configuration."""
-    async with network(manifest.cluster, manifest.token) as rpc:
-        controllers = await find_controllers(rpc, manifest, ASK_S)
+    async with open_cluster(manifest) as remote:
+        told = (await remote.search(0)).told
         try:
-            num = (await controller_client(rpc, controllers).query(deadline_s=ASK_S)).num
+            num = (told.routing if told else await remote.controllers.routing(deadline_s=ASK_S)).current.num
         except Unavailable as error:
             if was_turned_away(error):  # they may work
                 raise
@@ -145,9 +145,10 @@ def _check_directories(controllers: Sequence[PeerSettings]) -> None:
 
 async def _renew_files(folder: Path, manifest: Manifest, addresses: tuple[str, ...]) -> list[Path]:
     """Write the files of the controllers. If they move, also correct those of other peers that are in this folder."""
-    async with network(manifest.cluster, manifest.token) as rpc:
-        living = await answering(rpc, manifest)
-    named = {tuple(status["controllers"]) for status in living}
+    async with open_cluster(manifest) as remote:
+        living = [row for row in await remote.peers() if "role" in row]
+    listed = set(manifest.addresses().values())  # one new peer with old settings must not confirm an old file
+    named = {tuple(row["controllers"]) for row in living if row["address"] in listed}
     old, manifest = manifest, manifest.with_group(0, _placed(manifest, addresses, named))
     controllers = [first_settings(folder, manifest, 0, peer) for peer in manifest.groups[0].peers]
     files = [settings_file(folder, name) for gid in manifest.groups if gid for name in manifest.names(gid)]

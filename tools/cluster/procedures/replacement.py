@@ -42,8 +42,10 @@ from shardkv.tools.cluster.files.settings import (
 )
 from shardkv.tools.cluster.local import LocalCluster, UpReport
 from shardkv.tools.cluster.procedures.new_files import with_group
-from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, locate_group, network
+from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.peer_calls import admit_replacement, leader_among, network
 from shardkv.tools.cluster.remote.present import as_told
+from shardkv.tools.cluster.remote.running import RunningCluster
 
 REPLACE_S = 20.0
 """How long the group may take to agree."""
@@ -109,7 +111,7 @@ def _next(settings: PeerSettings, tried: int) -> PeerSettings:
 async def with_present_members(rpc: RpcClient, settings: PeerSettings, seeds: Sequence[str]) -> PeerSettings:
     """The settings with the members that the group has now, if it tells them. `seeds` are addresses of any peers."""
     listed = {peer: address_text(address) for peer, address in settings.peers.items()}
-    found = await locate_group(rpc, settings.gid, listed.values(), seeds)
+    found = await RunningCluster(rpc, KnownPeers(seeds, {settings.gid: listed})).members(settings.gid)
     if found is not None and found.membership.has_removed(settings.peer):
         raise WrongCall(f"{settings.name} was removed from its group: `shardkv peer add` adds a peer with a new number")
     if found is None or settings.peer not in found.membership.peers:

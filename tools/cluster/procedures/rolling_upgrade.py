@@ -17,20 +17,13 @@ from shardkv.ctrler.api import CHANGE_DEADLINE_S, overview, upgrade
 from shardkv.errors import Maybe, Refused
 from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.places import settings_file
-from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.store.engine import FormatMismatch
 from shardkv.tools.cluster.files.settings import Manifest, read_settings
 from shardkv.tools.cluster.files.stored_level import committed_level
 from shardkv.tools.cluster.processes import has_data
-from shardkv.tools.cluster.remote.peer_calls import (
-    PeerRow,
-    cluster_status,
-    controller_client,
-    group_levels,
-    network,
-    running,
-)
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, group_levels, running
+from shardkv.tools.cluster.remote.running import RunningCluster
 
 LEARN_S = 5.0
 """How long to wait until the followers know the new level, too."""
@@ -47,36 +40,30 @@ class NotUpgraded(Exception):
     """The upgrade is not finished. The text is one line, and says what to do."""
 
 
-async def raise_level(
-    cluster: bytes, token: Token | None, seeds: Sequence[str], tell: Callable[[str], None]
-) -> Upgraded:
-    """Raise the cluster whose peers listen at `seeds` to the level of this program. Its members are the controllers and
+async def raise_level(cluster: RunningCluster, tell: Callable[[str], None]) -> Upgraded:
+    """Raise the cluster to the level of this program. Its members are the controllers and
     the groups of the configuration. Raises `NotUpgraded`, `Refused` if the controllers do not begin, and
     `Unavailable` if they do not answer."""
-    rows = await cluster_status(cluster, token, seeds)
+    rows = await cluster.serving_peers()
     levels = group_levels(rows)
     if levels.get(0, 0) >= LEVEL and (old := [row for row in running(rows) if row["level_max"] < LEVEL]):
         raise NotUpgraded(f"the cluster is at level {levels[0]}, but {_obstacles(old)}: restart it with the new one")
-    controllers = [row["address"] for row in rows if row["gid"] == 0]
-    if all(levels.get(row["gid"], 0) >= LEVEL for row in rows):
-        async with network(cluster, token) as rpc:
-            if not (await overview(controller_client(rpc, controllers))).nameless:
-                return Upgraded(levels[0], raised=False)
+    if all(levels.get(row["gid"], 0) >= LEVEL for row in rows) and not (await overview(cluster.controllers)).nameless:
+        return Upgraded(levels[0], raised=False)
     if obstacles := _obstacles(rows):
         raise NotUpgraded(f"level {LEVEL} needs every peer: {obstacles}. Nothing was changed")
     tell(f"all {len(rows)} peers offer level {LEVEL}: raising it")
-    async with network(cluster, token) as rpc:
-        try:
-            await upgrade(controller_client(rpc, controllers), LEVEL)
-        except Maybe:
-            waits = "It waits while the configuration changes (`shardkv ctrl status`)"
-            raise NotUpgraded(f"no end after {CHANGE_DEADLINE_S:g} s. {waits}; run this again") from None
-        except Refused as refused:
-            if group_levels(await cluster_status(cluster, token, seeds)).get(0, LEVEL) < LEVEL:
-                raise Refused(f"{refused}. Nothing was changed") from refused
-            raise NotUpgraded(f"not finished: {refused}") from refused
+    try:
+        await upgrade(cluster.controllers, LEVEL)
+    except Maybe:
+        waits = "It waits while the configuration changes (`shardkv ctrl status`)"
+        raise NotUpgraded(f"no end after {CHANGE_DEADLINE_S:g} s. {waits}; run this again") from None
+    except Refused as refused:
+        if group_levels(await cluster.serving_peers()).get(0, LEVEL) < LEVEL:
+            raise Refused(f"{refused}. Nothing was changed") from refused
+        raise NotUpgraded(f"not finished: {refused}") from refused
     with trio.move_on_after(LEARN_S):
-        while any(row["level"] < LEVEL for row in running(await cluster_status(cluster, token, seeds))):
+        while any(row["level"] < LEVEL for row in running(await cluster.serving_peers())):
             await trio.sleep(0.05)
     return Upgraded(LEVEL, raised=True)
 

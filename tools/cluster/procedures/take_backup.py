@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from pathlib import Path
 from random import SystemRandom
 
@@ -14,12 +14,11 @@ from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.errors import Refused
 from shardkv.protocol import Method
-from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.replies import code_in, controllers_in
 from shardkv.tools.backup.file import Header, NewBackup, Progress, Totals, quiet
 from shardkv.tools.backup.take import DEADLINE_S, ClusterBackup
-from shardkv.tools.cluster.remote.peer_calls import controller_client, network
+from shardkv.tools.cluster.remote.running import RunningCluster
 from shardkv.tools.common.failure import USAGE, fail
 
 
@@ -28,9 +27,7 @@ def _wall_ms() -> int:
 
 
 async def back_up(
-    cluster: bytes,
-    token: Token | None,
-    controllers: Sequence[str],
+    cluster: RunningCluster,
     file: Path,
     deadline_s: float = DEADLINE_S,
     progress: Progress = quiet,
@@ -39,23 +36,22 @@ async def back_up(
     """Write a running cluster to the new `file`, `without` the shards of some groups. Raises `Unavailable`, `Refused`,
     `Failure`, and as `NewBackup`; then there is no file."""
     with NewBackup(file) as new:
-        async with network(cluster, token) as rpc:
-            header = await _header(rpc, controllers, deadline_s, without)
-            router = make_client(rpc, controllers, SystemRandom())._router
-            backup = ClusterBackup(router, _wall_ms, deadline_s=deadline_s, progress=progress)
-            digest = await backup.write(new.stream, header)
+        header = await _header(cluster, deadline_s, without)
+        router = make_client(cluster.rpc, cluster.known.contacts, SystemRandom())._router
+        backup = ClusterBackup(router, _wall_ms, deadline_s=deadline_s, progress=progress)
+        digest = await backup.write(new.stream, header)
         return new.finish(digest, progress)
 
 
-async def _header(rpc: RpcClient, controllers: Sequence[str], deadline_s: float, without: Collection[int]) -> Header:
-    began_ms, client = _wall_ms(), controller_client(rpc, controllers)
+async def _header(cluster: RunningCluster, deadline_s: float, without: Collection[int]) -> Header:
+    began_ms, client = _wall_ms(), cluster.controllers
     routing = await client.routing(deadline_s=deadline_s)
     config = routing.next or routing.current
     if not routing.current.groups:
         raise Refused("there is no backup, because no group serves the shards: `shardkv status` says what comes next")
     if strangers := set(without) - routing.addresses.keys():
         fail(f"--without {min(strangers)}: no such group is a member", USAGE)
-    missing = await _left_out(rpc, routing, set(without), deadline_s)
+    missing = await _left_out(cluster.rpc, routing, set(without), deadline_s)
     if len(missing) == len(config.shards):
         fail("--without: no shard is left to back up", USAGE)
     tokens = await client.tokens(deadline_s=deadline_s)

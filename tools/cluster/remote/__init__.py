@@ -1,1 +1,9 @@
-"""A running cluster as seen over the network: who its peers are, how they are, and what waits for the operator."""
+"""A running cluster as seen over the network.
+
+running             `RunningCluster`: its controllers, members and peers. Begin here.
+known, search       where the search for its peers begins, and how it goes on
+peer_calls          the single calls to a peer
+present             bring an old `cluster.toml` up to date
+survey              how the cluster is, for `shardkv status`
+health, unfinished  what the answers mean, and what waits for the operator
+"""

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, final
 import trio
 
 from shardkv.codes import Code
-from shardkv.errors import Refused, Unavailable
-from shardkv.peer.members import GroupMembers, find_members
+from shardkv.errors import Refused
 from shardkv.peer.status import EmptyPeer, PeerStatus, decode_status, empty_peer_in
 from shardkv.places import peer_name
 from shardkv.protocol import Method
@@ -25,10 +24,6 @@ if TYPE_CHECKING:
     from shardkv.raftlog.net.access import Token
 
 
-CONTROLLERS_S = 5.0
-"""How long the controllers may take to list the peers of the cluster."""
-LOCATE_S = 2.0
-"""The same for the peers of one group, which has not answered."""
 TOKEN_S = 6.0
 """How long to wait for the peers to learn of a new token, in seconds. They ask every 2 seconds."""
 PROBE_S = 2.0
@@ -160,26 +155,6 @@ async def _is_denied(rpc: RpcClient, address: str) -> bool:
     return False
 
 
-async def controllers_at(
-    cluster: bytes, token: Token | None, addresses: Sequence[str], *, all_of_them: bool = False
-) -> tuple[str, ...]:
-    """The controllers of the cluster whose peers listen at these addresses: every peer knows them. The addresses
-    themselves if nobody answers there, and, unless `all_of_them` are wanted, if a controller does."""
-    async with network(cluster, token) as rpc:
-        status = await _first_status(rpc, addresses)
-    return tuple(status["controllers"] if status is not None and (status["gid"] or all_of_them) else addresses)
-
-
-async def _first_status(rpc: RpcClient, addresses: Sequence[str]) -> PeerStatus | None:
-    """A peer that hangs delays the next one only a little. If none is quick, all get more time."""
-    for address in addresses:
-        if (status := await peer_status(rpc, address, POLL_S)) is not None:
-            return status
-    with suppress(Denied):  # the caller finds that out, too
-        return next(iter((await peer_statuses(rpc, {address: address for address in addresses})).values()), None)
-    return None
-
-
 async def peer_statuses(
     rpc: RpcClient,
     addresses: Mapping[str, str],
@@ -211,62 +186,6 @@ async def peer_statuses(
     if reasons and not found:
         raise Denied(next(iter(reasons.values())))
     return {name: found[name] for name in addresses if name in found}
-
-
-async def locate_group(
-    rpc: RpcClient, gid: int, seeds: Iterable[str], others: Iterable[str] = ()
-) -> GroupMembers | None:
-    """The present members of a group and their addresses; see `find_members`. If none of them is at `seeds`, the rest of
-    the cluster is asked where they are: `others` are addresses of any peers."""
-    if (found := await find_members(rpc, gid, seeds)) is not None:
-        return found
-    statuses: dict[str, PeerStatus] = {}
-    with suppress(Denied):  # the caller finds that out, too
-        statuses = await peer_statuses(rpc, {address: address for address in others})
-    there = tuple(dict.fromkeys(address for status in statuses.values() for address in status["controllers"]))
-    if gid and there:
-        try:
-            there = (await controller_client(rpc, there).routing(deadline_s=LOCATE_S)).addresses.get(gid, ())
-        except (Unavailable, Refused):
-            return None
-    return await find_members(rpc, gid, there)
-
-
-async def peers_of(rpc: RpcClient, groups: Mapping[int, Mapping[int, str]]) -> dict[int, dict[int, str]]:
-    """The members of these groups now, as {gid: {peer: address}}. `groups` says the same as far as it is known. That stays
-    where no peer tells more. A learner whose address nobody knows is left out."""
-    found = {gid: dict(peers) for gid, peers in sorted(groups.items())}
-
-    async def ask(gid: int, known: Mapping[int, str]) -> None:
-        others = [address for other, peers in groups.items() if other != gid for address in peers.values()]
-        if (told := await locate_group(rpc, gid, known.values(), others)) is not None:
-            taken = {told.addresses[peer] for peer in told.reached}
-            silent = {peer: address for peer, address in known.items() if address not in taken}
-            addresses = {**silent, **told.addresses}
-            found[gid] = {peer: addresses[peer] for peer in sorted(told.membership.peers) if peer in addresses}
-
-    async with trio.open_nursery() as nursery:
-        for gid, known in groups.items():
-            nursery.start_soon(ask, gid, known)
-    return found
-
-
-async def cluster_status(cluster: bytes, token: Token | None, addresses: Sequence[str]) -> list[PeerRow]:
-    """How all peers of a cluster are, of which some listen at these addresses. Raises `Unavailable` if the
-    controllers do not answer."""
-    controllers = await controllers_at(cluster, token, addresses, all_of_them=True)
-    async with network(cluster, token) as rpc:
-        routing = await controller_client(rpc, controllers).routing(deadline_s=CONTROLLERS_S)
-        listed = {0: controllers, **{gid: there for gid, there in routing.addresses.items() if gid}}
-        groups = await peers_of(rpc, {gid: dict(enumerate(there)) for gid, there in listed.items()})
-        named = {peer_name(gid, peer): at for gid, there in groups.items() for peer, at in there.items()}
-        denied: dict[str, str] = {}
-        answers = await peer_statuses(rpc, named, denied=denied)
-    return [
-        peer_row(gid, peer, address, answers.get(peer_name(gid, peer)), denied.get(peer_name(gid, peer)))
-        for gid, there in sorted(groups.items())
-        for peer, address in there.items()
-    ]
 
 
 def group_levels(rows: Sequence[PeerRow]) -> dict[int, int]:

@@ -1,0 +1,98 @@
+"""`RunningCluster`: the object from which commands get a cluster's controllers, members and peers.
+
+    async with open_cluster(manifest) as cluster:
+        await cluster.controllers.query(), await cluster.members(gid), await cluster.peers()
+
+Each question searches only as far as it must (`shardkv.tools.cluster.remote.search`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import cached_property
+
+from shardkv.ctrler.api import ControllerClient
+from shardkv.errors import Unavailable
+from shardkv.peer.members import GroupMembers, find_members
+from shardkv.raftlog.net.base import Denied, RpcClient
+from shardkv.tools.cluster.errors import ClusterError
+from shardkv.tools.cluster.files.manifest import Manifest
+from shardkv.tools.cluster.remote.known import KnownPeers
+from shardkv.tools.cluster.remote.peer_calls import PeerRow, network, peer_statuses, shut_down
+from shardkv.tools.cluster.remote.search import Search
+
+CONTROLLERS_S = 5.0
+"""How long `serving_peers` waits for the controllers."""
+
+
+@asynccontextmanager
+async def open_cluster(where: KnownPeers | Manifest) -> AsyncIterator[RunningCluster]:
+    """The cluster over TCP. Nothing is sent before the first question."""
+    async with network(where.cluster, where.token) as rpc:
+        yield RunningCluster(rpc, KnownPeers.of(where) if isinstance(where, Manifest) else where)
+
+
+@dataclass
+class RunningCluster:
+    """A cluster as seen over the network `rpc`. Any one of the `known` peers is enough to find the others."""
+
+    rpc: RpcClient
+    known: KnownPeers
+
+    @cached_property
+    def controllers(self) -> ControllerClient:
+        """The client of the controllers. It finds them as a program's client does, and the highest epoch wins."""
+        return ControllerClient(self.rpc, self.known.contacts)
+
+    async def search(self, only: int | None = None, *, quick: bool = False) -> Search:
+        """A finished `Search`."""
+        search = Search(self.rpc, self.known, quick=quick)
+        await search.run(only)
+        return search
+
+    async def members(self, gid: int) -> GroupMembers | None:
+        """The committed members of a group; None if no peer tells them. The rest of the cluster is asked only if the group's
+        listed addresses lead to no majority."""
+        found = await find_members(self.rpc, gid, self.known.listed.get(gid, {}).values())
+        if found is not None and 2 * len(found.reached & {*found.membership.voting}) > len(found.membership.voting):
+            return found
+        there = [row["address"] for row in (await self.search(gid)).rows(gid) if "role" in row]
+        if found is not None and set(there) <= {found.addresses[peer] for peer in found.reached}:
+            return found
+        return await find_members(self.rpc, gid, there)
+
+    async def peers(self) -> list[PeerRow]:
+        """The members of all groups that can be found, each with its state. Raises as `Search.require_answer`."""
+        found = await self.search()
+        found.require_answer()
+        return [row for gid in found.gids for row in found.rows(gid) if row["state"] != "removed"]
+
+    async def serving_peers(self) -> list[PeerRow]:
+        """As `peers`, for the controllers and the groups of the configuration. No group is missing: if the controllers do not
+        answer, it raises `Unavailable` with the reason."""
+        gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_S)).addresses}
+        rows = [row for row in await self.peers() if row["gid"] in gids]
+        if missing := gids - {row["gid"] for row in rows}:
+            raise Unavailable(f"the controllers have not said where group {min(missing)} is: see `shardkv status`")
+        return rows
+
+    async def addresses(self) -> dict[str, str]:
+        """The address of each peer, by name. A silent peer is left out if another one answers at its address."""
+        found = await self.search()
+        rows = [row for gid in found.gids for row in found.rows(gid) if row["address"]]
+        taken = {row["address"] for row in rows if "role" in row}
+        return {row["name"]: row["address"] for row in rows if "role" in row or row["address"] not in taken}
+
+    async def stop(self, addresses: Mapping[str, str]) -> list[str]:
+        """Ask these peers to end. Returns the names of those that have accepted; they may still take a moment. Raises
+        `ClusterError` if one has refused."""
+        left = {name: address for name, address in addresses.items() if not await shut_down(self.rpc, address)}
+        why: dict[str, str] = {}
+        with suppress(Denied):
+            answering = await peer_statuses(self.rpc, left, denied=why)
+            why |= dict.fromkeys(answering, "this needs a token with the role admin")
+        if why:
+            raise ClusterError(f"not stopped: {', '.join(sorted(why))}: {why[min(why)]}")
+        return [name for name in addresses if name not in left]
