@@ -300,9 +300,8 @@ def _into_cluster(
 
 def _check_cluster(folder: Path, manifest: Manifest, options: dict[str, Any]) -> None:
     """Refuse a cluster that is in use, or that does not have the shape which was asked for."""
-    from shardkv.tools.cluster.old_keys import RESTORE
 
-    if manifest.local and not manifest.source.startswith(RESTORE):
+    if manifest.local and manifest.origin.kind != "restore":
         fail(f"{folder} has a cluster already, and a restore makes a new one: give another --dir", USAGE)
     sizes = [len(group.addresses) for gid, group in manifest.groups.items() if gid]
     for name, there in zip(SHAPE, (len(manifest.controllers), len(sizes), max(sizes), manifest.shards), strict=True):

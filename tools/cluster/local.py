@@ -48,7 +48,7 @@ from shardkv.tools.cluster.files.settings import (
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.cluster.fork_server import PEER_MODULES, fork_server
-from shardkv.tools.cluster.old_keys import Source, fit_number, imported, raise_floors
+from shardkv.tools.cluster.old_keys import Exports, Source
 from shardkv.tools.cluster.processes import (
     LockHeld,
     PeerProcess,
@@ -312,7 +312,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         """Raise `ClusterError` unless the cluster gets the keys that it was made for."""
         if layout.source is not None and (manifest.published or not manifest.source):
             raise ClusterError(f"{self.folder}: there is a cluster already, and --from is for a new one")
-        if manifest.source != layout.source_hash and imported(manifest) is None:
+        if manifest.source != layout.source_hash and manifest.origin.kind != "import":
             anew = f"Or run `shardkv down`, delete {self.folder.name} and start anew"
             raise ClusterError(f"{self.folder}: {unfinished(self._situation())[0]}. {anew}")
         if layout.source is not None and layout.source.shards != manifest.shards:
@@ -380,42 +380,39 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 manifest = self.prepare(layout)
                 gids = [gid for gid, group in manifest.groups.items() if group.active]
                 await trio.lowlevel.wait_readable(loaded)
-            floor = await self._raise_floors(manifest, gids, report, limit_s)
-            for name in (name for gid in gids for name in manifest.names(gid) if not (floor and gid)):
-                self.start_one(name, report, fork=True)
-            async with network(manifest.cluster, manifest.token) as rpc:
+            source = Exports(limit_s) if manifest.origin.kind == "import" else layout.source
+            token = manifest.token if source is None else manifest.secret  # only peers may move shards
+            async with network(manifest.cluster, token) as rpc:
                 try:
+                    if source is not None:
+                        with trio.fail_after(limit_s):
+                            await source.before_controllers(
+                                rpc, manifest, lambda: self._start_shards(rpc, gids, report)
+                            )
+                    self._start_all(manifest, gids, report)
                     with trio.fail_after(limit_s):
                         await self.wait_leaders(rpc, gids, report)
-                    if layout.source is not None:
-                        manifest = await self._copy(layout.source, manifest)
+                    if source is not None:
+                        manifest = await self._copy(rpc, source, manifest)
                     with trio.fail_after(limit_s):
                         await self._publish(rpc, manifest)
-                        if floor:
-                            await self._end_import(manifest, floor)
                 except trio.TooSlowError:
                     why = f"after {limit_s:.0f} s{await self._short_of_space(rpc)}"
                     raise ClusterError(_not_usable(why, report)) from None
 
-    async def _raise_floors(self, manifest: Manifest, gids: list[int], report: UpReport, limit_s: float) -> int:
-        """In a cluster from exports, start the shard groups, and return their new floor. Otherwise 0."""
-        if (exports := imported(manifest)) is None:
-            return 0
-        groups = [gid for gid in gids if gid]
-        for name in (name for gid in groups for name in manifest.names(gid)):
-            self.start_one(name, report, fork=True)
-        # A group without a majority serves nothing. It must not keep the controllers from starting, for a recovery.
+    async def _start_shards(self, rpc: RpcClient, gids: Sequence[int], report: UpReport) -> list[int]:
+        """See `StartGroups`. A group without a majority must not keep the controllers from starting, for a recovery."""
+        manifest, groups = self.manifest, [gid for gid in gids if gid]
+        self._start_all(manifest, groups, report)
         groups = [gid for gid in groups if 2 * len(self.running(gid)) > len(manifest.groups[gid].addresses)]
-        async with network(manifest.cluster, manifest.secret) as rpc:
-            with trio.move_on_after(limit_s):
-                await self.wait_leaders(rpc, groups, report)
-                return await raise_floors(rpc, manifest, groups, exports.num)
-        raise ClusterError(_not_usable(f"after {limit_s:.0f} s its groups have no floor of versions", report))
+        await self.wait_leaders(rpc, groups, report)
+        return groups
 
-    async def _end_import(self, manifest: Manifest, floor: int) -> None:
-        async with network(manifest.cluster, manifest.secret) as rpc:
-            await fit_number(rpc, manifest, floor)
-        write_manifest(self.folder, replace(manifest, source=""))
+    def _start_all(self, manifest: Manifest, gids: Sequence[int], report: UpReport) -> None:
+        """Start the peers of these groups that the report does not have yet."""
+        done = {*report.started, *report.running}
+        for name in (name for gid in gids for name in manifest.names(gid) if name not in done):
+            self.start_one(name, report, fork=True)
 
     def start_one(self, name: str, report: UpReport, *, fork: bool = False) -> None:
         """Start a peer, unless it is running or its directory is lost."""
@@ -481,12 +478,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
                 return found
         raise ClusterError(f"group {gid} has no leader after {limit_s:.0f} s")
 
-    async def _copy(self, source: Source, manifest: Manifest) -> Manifest:
+    async def _copy(self, rpc: RpcClient, source: Source, manifest: Manifest) -> Manifest:
         """Give the groups their shards, with the keys of the source. Afterwards the manifest names no source: clients may
         write as soon as there is a configuration, and nobody may be told then to begin again."""
         level = max(group_levels(await self.status()).values(), default=LEVEL)
-        async with network(manifest.cluster, manifest.secret) as rpc:  # only peers may move shards
-            await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
+        await source.fill(rpc, manifest, _first_groups(manifest), level, self.tell)
         manifest = replace(manifest, source="")
         write_manifest(self.folder, manifest)
         return manifest
@@ -658,7 +654,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
 
     def _must_have_floor(self, names: Sequence[str]) -> None:
         """Raise `ClusterError` if one of these peers would start, and might give out the versions of the exported cluster."""
-        if imported(self.manifest) is not None and not set(names) <= set(self.running()):
+        if self.manifest.origin.kind == "import" and not set(names) <= set(self.running()):
             raise ClusterError(f"{self.folder}: its imported peers have no floor of versions yet: run `shardkv up`")
 
     def pause(self, name: str) -> None:
@@ -721,8 +717,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         write_manifest(self.folder, manifest)
         manifest = self.prepare(Layout())
         report = UpReport()
-        for name in manifest.names(gid):
-            self.start_one(name, report, fork=True)
+        self._start_all(manifest, [gid], report)
         return manifest, report
 
     async def remove_group(self, gid: int, limit_s: float = USABLE_S) -> None:
@@ -765,9 +760,9 @@ def _last_made(manifest: Manifest, name: str) -> str:
 
 
 def _first_groups(manifest: Manifest) -> dict[int, tuple[str, ...]]:
-    """The groups of the first configuration, with their addresses."""
+    """The groups of the first configuration, with their addresses. All of them if there is one already."""
     groups = {gid: group.addresses for gid, group in manifest.groups.items() if gid and group.active}
-    return groups if manifest.join else {min(groups): groups[min(groups)]}
+    return groups if manifest.join or manifest.published else {min(groups): groups[min(groups)]}
 
 
 def _not_usable(why: str, report: UpReport) -> str:

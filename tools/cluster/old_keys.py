@@ -7,10 +7,10 @@ starts the controllers, so no client can write earlier. Then the configuration s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from random import SystemRandom
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING
 
 from shardkv.places import TOKEN_FILE
 from shardkv.raftlog import features
@@ -20,50 +20,29 @@ if TYPE_CHECKING:
     from shardkv.ctrler.controller import Controller
     from shardkv.peer.tokens import Grant
     from shardkv.raftlog.net.base import RpcClient
+    from shardkv.tools.backup.restore import Groups
+    from shardkv.tools.cluster.errors import Tell
     from shardkv.tools.cluster.files.settings import Manifest
 
-RESTORE, IMPORT = "restore:", "import:"
-"""How `Manifest.source` begins. That of a folder is only a hash."""
+StartGroups = Callable[[], Awaitable[Sequence[int]]]
+"""Starts the shard groups. Returns those that have a majority, when each of them has a leader."""
 
 
-class Source(Protocol):
-    """The keys for a new cluster with `shards` shards. `hash` is for `Manifest.source`."""
+class Source:
+    """The keys for a new cluster with `shards` shards. `hash` is for `Manifest.source`. `LocalCluster.up` calls the methods
+    in their order here, and again if it was interrupted. `rpc` has the cluster's secret."""
 
     shards: int
     hash: str
 
     def check(self) -> None:
         """Raise if the keys are damaged. The cluster's directory exists, but no peer has been made or started."""
-        ...
 
-    async def fill(
-        self,
-        rpc: RpcClient,
-        manifest: Manifest,
-        groups: Mapping[int, Sequence[str]],
-        level: int,
-        tell: Callable[[str], None],
-    ) -> None:
-        """Install the shards in these groups, which are at `level`. `rpc` has the cluster's secret. May be repeated."""
-        ...
+    async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
+        """Do what must be done before any client can find a group."""
 
-
-class Imported(NamedTuple):
-    """Exports that wait for their floor: the id of their cluster in hex, and the last configuration that they know of."""
-
-    cluster: str
-    num: int
-
-    @property
-    def source(self) -> str:
-        """For `Manifest.source`."""
-        return f"{IMPORT}{self.cluster}:{self.num}"
-
-
-def imported(manifest: Manifest) -> Imported | None:
-    """None unless the cluster is from exports, and has no floor yet."""
-    cluster, _, num = manifest.source.removeprefix(IMPORT).partition(":")
-    return Imported(cluster, int(num)) if manifest.source.startswith(IMPORT) and num.isdecimal() else None
+    async def fill(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Tell) -> None:
+        """Install the shards in these groups, which are at `level`. All groups have a leader."""
 
 
 def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None = (), left_out: int = 0) -> list[str]:
@@ -102,7 +81,7 @@ def refuse_half_restored(manifest: Manifest) -> None:
     from shardkv.ctrler.first_change import DUE_TEXT
     from shardkv.errors import Refused
 
-    if manifest.source.startswith(RESTORE):
+    if manifest.origin.kind == "restore":
         raise Refused(DUE_TEXT["restore"])
 
 
@@ -125,30 +104,36 @@ def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
     )
 
 
-async def raise_floors(rpc: RpcClient, manifest: Manifest, gids: Sequence[int], num: int) -> int:
-    """Give these groups the floor for exports of configuration `num`, and return it. Raises `Refused` and
-    `Unavailable`, and may wait for ever."""
-    from shardkv.client.group_caller import GroupCaller
-    from shardkv.ctrler.upgrade import GROUP_S, raise_group
-    from shardkv.peer.replica import wall_ms
-    from shardkv.tools.backup.floor import floor_for
-    from shardkv.tools.backup.restore import give_floor
+class Exports(Source):
+    """The keys of peers that `shardkv inspect import` has made. `fill` may take `limit_s`."""
 
-    floor = floor_for(num, 0, wall_ms())
-    for gid in gids:
-        group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
-        await raise_group(group, features.FLOORS, GROUP_S)  # it may be behind its controllers
-        await give_floor(group, floor)
-    return floor
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s, self._floor = limit_s, 0
 
+    async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
+        """Give the groups their floor. Raises `Refused` and `Unavailable`, and may wait for ever."""
+        from shardkv.client.group_caller import GroupCaller
+        from shardkv.ctrler.upgrade import GROUP_S, raise_group
+        from shardkv.peer.replica import wall_ms
+        from shardkv.tools.backup.floor import floor_for
+        from shardkv.tools.backup.restore import give_floor
 
-async def fit_number(rpc: RpcClient, manifest: Manifest, floor: int) -> None:
-    """Let the configuration skip to a number that fits the floor. Raises `Refused`, and may wait for ever."""
-    from shardkv.peer.replica import wall_ms
-    from shardkv.tools.backup.restore import end_import
+        gids = await start_groups()
+        self._floor = floor_for(manifest.origin.number, 0, wall_ms())
+        for gid in gids:
+            group = GroupCaller(rpc, gid, manifest.groups[gid].addresses, rng=SystemRandom())
+            await raise_group(group, features.FLOORS, GROUP_S)  # it may be behind its controllers
+            await give_floor(group, self._floor)
 
-    controller, exports = outside_controller(rpc, manifest), imported(manifest)
-    groups = [
-        controller.directory.group_at(gid, one.addresses) for gid, one in manifest.groups.items() if gid and one.active
-    ]
-    await end_import(controller, groups, exports.num if exports else 0, floor, wall_ms)
+    async def fill(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int, tell: Tell) -> None:
+        """The groups have their shards already. Let the configuration skip to a number that fits the floor. Raises
+        `Refused` and `trio.TooSlowError`."""
+        import trio
+
+        from shardkv.peer.replica import wall_ms
+        from shardkv.tools.backup.restore import end_import
+
+        controller = outside_controller(rpc, manifest)
+        active = [controller.directory.group_at(gid, tuple(addresses)) for gid, addresses in groups.items()]
+        with trio.fail_after(self._limit_s):
+            await end_import(controller, active, manifest.origin.number, self._floor, wall_ms)

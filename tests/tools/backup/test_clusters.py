@@ -25,7 +25,7 @@ from shardkv.tools.checker.linearizability import check_history
 from shardkv.tools.cluster.errors import ClusterError
 from shardkv.tools.cluster.files.settings import read_manifest, write_manifest
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.old_keys import RESTORE, outside_controller
+from shardkv.tools.cluster.old_keys import outside_controller
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import network
 from shardkv.tools.harness.process_cluster import ProcessCluster
@@ -244,7 +244,7 @@ async def test_only_exports_that_fit_together_are_imported_and_each_import_has_i
 async def test_nothing_but_the_restore_gives_a_half_restored_cluster_its_configuration(tmp_path):
     at = [f"127.0.0.1:{port}" for port in free_ports(3)]
     await do("init", "--out", tmp_path, "--ctrl", at[0], "--group", at[1])
-    write_manifest(tmp_path, replace(read_manifest(tmp_path), source=f"{RESTORE}00:5"))
+    write_manifest(tmp_path, replace(read_manifest(tmp_path), source="restore:00:5"))
     command = [sys.executable, "-m", "shardkv.tools.serve", "--new", tmp_path / "server-0-0.toml"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as controller:
         try:

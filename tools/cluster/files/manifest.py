@@ -17,6 +17,7 @@ import secrets
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from shardkv.peer.first_format import WORK, is_old_peer, way_on
 from shardkv.peer.settings import PeerSettings, Tuning
@@ -42,9 +43,7 @@ from shardkv.tools.cluster.files.setting_table import (
 )
 from shardkv.tools.cluster.files.token_files import if_there, new_token, operators_token, read_tokens, write_tokens
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
-from shardkv.tools.cluster.files.toml_file import (
-    SettingsError,
-)
+from shardkv.tools.cluster.files.toml_file import SettingsError
 
 
 @dataclass(frozen=True)
@@ -88,6 +87,33 @@ class GroupSpec:
         return cls(addresses, tuple(1 + secrets.randbelow(MAX_INCARNATION) for _ in addresses))
 
 
+class Origin(NamedTuple):
+    """`Manifest.source` in parts: where the first keys of a cluster come from.
+
+    kind     name                            number
+    folder   the hash of its state
+    restore  the digest of the backup        the floor of versions
+    import   the id of the exported cluster  the last configuration that the exports know of
+
+    The kind is "" if the cluster waits for no keys.
+    """
+
+    kind: str
+    name: str
+    number: int = 0
+
+    @classmethod
+    def parse(cls, source: str) -> Origin:
+        """The inverse of `str`."""
+        match source.split(":"):
+            case ["restore" | "import" as kind, name, number] if number.isdecimal():
+                return cls(kind, name, int(number))
+        return cls("folder" if source else "", source)
+
+    def __str__(self) -> str:
+        return self.name if self.kind in ("", "folder") else f"{self.kind}:{self.name}:{self.number}"
+
+
 @dataclass(frozen=True)
 class Manifest(Tuning):
     """The contents of `cluster.toml`. `write_manifest` stores it."""
@@ -113,6 +139,11 @@ class Manifest(Tuning):
     """The operator's."""
     token_is_own: bool = field(default=True, compare=False)
     """False if this user has no `admin.token`. Then `token` is the one in SHARDKV_TOKEN, and is only for calls."""
+
+    @property
+    def origin(self) -> Origin:
+        """What `source` says."""
+        return Origin.parse(self.source)
 
     @property
     def controllers(self) -> tuple[str, ...]:

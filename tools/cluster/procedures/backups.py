@@ -33,15 +33,16 @@ from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.backup.spool import Spool
 from shardkv.tools.backup.take import DEADLINE_S
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
+from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest
 from shardkv.tools.cluster.local import LocalCluster
-from shardkv.tools.cluster.old_keys import RESTORE, outside_controller
+from shardkv.tools.cluster.old_keys import Source, outside_controller
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network
 
 NOT_NEW = "a group has joined this cluster, and a restore is for a new one: nothing is overwritten"
 
 
-class Restore:
+class Restore(Source):
     """The keys of a backup, as the `source` of a `Layout`. `manifest` is that of the cluster, if it exists. With
     `tokens`, the cluster gets those of the backup. Raises `Refused` and `WrongCall`."""
 
@@ -66,15 +67,12 @@ class Restore:
     def resume(self, source: str) -> None:
         """Take the floor of the restore that has begun under this name, if it is of the same backup. Otherwise a new one."""
         totals, above = self._keys.totals, self._above
-        name = f"{RESTORE}{totals.digest.hex()}:"
-        begun = source.removeprefix(name) if source.startswith(name) else ""
-        self.floor = int(begun) if begun.isdecimal() else floor_for(totals.header.num, totals.changes, wall_ms(), above)
+        origin, name = Origin.parse(source), totals.digest.hex()
+        has_begun = (origin.kind, origin.name) == ("restore", name)
+        self.floor = origin.number if has_begun else floor_for(totals.header.num, totals.changes, wall_ms(), above)
         if self.floor < above:
             raise WrongCall(f"--above {above}: this restore has begun with {self.floor}; use a new cluster")
-        self.hash = f"{name}{self.floor}"
-
-    def check(self) -> None:
-        """See `Source`. The spool has done that."""
+        self.hash = str(Origin("restore", name, self.floor))
 
     async def announce(self, rpc: RpcClient, manifest: Manifest, groups: Groups, level: int) -> Groups:
         """`restore.announce`, if the level of the controllers allows it. Raises `ClusterError` and `Refused`."""

@@ -36,10 +36,10 @@ from shardkv.tools.backup.restore import Groups, Installer, first_config, publis
 from shardkv.tools.backup.sorter import Sorter
 from shardkv.tools.backup.source import ShardSource
 from shardkv.tools.cluster.files.settings import Manifest
-from shardkv.tools.cluster.old_keys import outside_controller
+from shardkv.tools.cluster.old_keys import Source, outside_controller
 
 
-class FolderSource:
+class FolderSource(Source):
     """The keys of a folder, in the shards of a cluster: `OldShards` for a `ShardSource`."""
 
     def __init__(self, view: ReadTxn, sorter: Sorter) -> None:

@@ -15,7 +15,7 @@ from shlex import quote
 from typing import NamedTuple
 
 from shardkv.places import split_name
-from shardkv.tools.cluster.old_keys import IMPORT, RESTORE
+from shardkv.tools.cluster.files.manifest import Origin
 
 NEW_ADDRESS = "HOST:PORT"
 
@@ -132,11 +132,11 @@ def _without_disks(now: Situation) -> Iterator[Step]:
 
 def _first_keys(now: Situation) -> Step | None:
     """Once the controllers have a configuration, only the one file of a cluster of `up` can know of more to do."""
-    source = now.source if now.local or now.num == 0 else ""
-    if now.due == "restore" or source.startswith(RESTORE):
+    kind = Origin.parse(now.source).kind if now.local or now.num == 0 else ""
+    if now.due == "restore" or kind == "restore":
         text = "the restore was interrupted, or still runs. Finish it with the same backup"
         return Step("restore", text, [_command(now, "restore BACKUP")])
-    if source and not source.startswith(IMPORT):
+    if kind == "folder":
         text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
         return Step("up", text, [_command(now, "up --detach --from FOLDER")])
     return None

@@ -38,9 +38,9 @@ from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, Read
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
+from shardkv.tools.cluster.files.manifest import Origin
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, new_cluster_id, read_manifest, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
-from shardkv.tools.cluster.old_keys import Imported, imported
 from shardkv.tools.inspect.read.directory import (
     NotThere,
     OpenPeer,
@@ -437,8 +437,8 @@ def restore_peer(file: Path, directory: Path) -> Row:
         raise CannotOpen(
             f"{file} is from the cluster in {folder}: import it into another folder, or give --same-cluster"
         )
-    before = imported(manifest)
-    if before is not None and before.cluster != stamp.cluster.hex():
+    before = manifest.origin if manifest.origin.kind == "import" else None
+    if before is not None and before.name != stamp.cluster.hex():
         raise CannotOpen(f"{file} does not fit the exports in {folder}: it is from another cluster")
     # The controllers' level is the cluster's.
     has_floor = before is not None or level_of(stamp.version) >= features.FLOORS
@@ -476,8 +476,10 @@ def _fitted(file: Path, manifest: Manifest, stamp: Stamp, made: Path) -> Manifes
             f"{file} does not fit the exports in {made.parent}: {fit.why}. They are from different moments: "
             "export a stopped cluster, or use `shardkv backup`"
         )
-    num = max(fit.num, (imported(manifest) or Imported("", 0)).num)
-    return replace(manifest, source=Imported(stamp.cluster.hex(), num).source, shards=fit.shards or manifest.shards)
+    num = max(fit.num, manifest.origin.number if manifest.origin.kind == "import" else 0)
+    return replace(
+        manifest, source=str(Origin("import", stamp.cluster.hex(), num)), shards=fit.shards or manifest.shards
+    )
 
 
 def _with_peer(manifest: Manifest, folder: Path, peer: OpenPeer, view: View) -> Manifest:
