@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.shell import command
 from shardkv.tools.cli.common import (
     dir_option,
     json_option,
@@ -293,7 +294,8 @@ def _into_cluster(
     lines = access_lines(folder, cluster.manifest, source.grants, left_out)
     if manifest is None:  # perhaps by a slip in --dir
         lines.insert(
-            0, f"{folder} had no cluster: a NEW one runs on this machine now. To end it: shardkv down --dir {folder}"
+            0,
+            f"{folder} had no cluster: a NEW one runs on this machine now. To end it: {command('shardkv down', dir=folder)}",
         )
     return keys, source.floor, lines
 

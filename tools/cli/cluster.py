@@ -10,7 +10,8 @@ from typing import Any
 
 import click
 
-from shardkv.places import MANIFEST_FILE
+from shardkv import shell
+from shardkv.places import MANIFEST_FILE, settings_file
 from shardkv.tools.cli.common import (
     Group,
     dir_option,
@@ -155,7 +156,7 @@ def _advise(folder: Path, redis: int, shards: int) -> None:
         warn(
             f"the cluster has {count} shards, and MULTI and MSET work only on keys of one shard: give such keys the same "
             f"part in braces, as in {{user7}}:name. For a single shard, as in one Redis, make a new cluster with "
-            f"`shardkv up --groups 1 --shards 1 --redis {redis}` in a new --dir"
+            f"`{shell.command('shardkv up', groups=1, shards=1, redis=redis)}` in a new --dir"
         )
 
 
@@ -326,7 +327,8 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
     elif votes:
         click.echo(f"{peer_name} is a voter")
     else:
-        click.echo(f"{peer_name} is a learner: start it with `shardkv serve --new {folder / peer_name}.toml`")
+        start = shell.command("shardkv serve --new", settings_file(folder, peer_name))
+        click.echo(f"{peer_name} is a learner: start it with `{start}`")
 
 
 @peer.command("remove")
@@ -399,7 +401,8 @@ def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: boo
     else:
         files = folder / f"server-{gid}-*.toml"
         click.echo(f"start each of {files} with `shardkv serve --new`, or peers without files with `--found group`")
-        click.echo(f"then `shardkv ctrl join {gid}`, unless it is for `shardkv recover --to {gid}`")
+        join, recover = shell.command("shardkv ctrl join", gid, dir=folder), shell.command("shardkv recover", to=gid)
+        click.echo(f"then `{join}`, unless it is for `{recover}`")
 
 
 @group.command("remove")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardkv.shell import command
 from shardkv.tools.cli.common import Group, client_options, known_peers, one_line_errors, put_out, run, with_cluster
 from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.common.failure import USAGE, fail, warn
@@ -111,7 +112,7 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
     for gid, count in found["left"].items():
-        hint = "" if gid in members else f"; if it never comes back: shardkv ctrl forget {gid}"
+        hint = "" if gid in members else f"; if it never comes back: {command('shardkv ctrl forget', gid)}"
         what = "told that they stay" if gid in members else "deleted there"
         click.echo(f"  group {gid} does not answer: {count} shards are still to be {what}{hint}")
 
@@ -241,17 +242,11 @@ def _known_addresses(folder: Path, gid: int) -> tuple[str, ...]:
 
     with one_line_errors():
         manifest = need_manifest(folder)
-    groups = manifest.groups
+    groups, add = manifest.groups, command("shardkv group add", gid, dir=folder)
     if gid in groups and not groups[gid].active:
-        fail(
-            f"group {gid} was removed, and its peers have ended: `shardkv group add {gid}` starts them and adds the group",
-            USAGE,
-        )
+        fail(f"group {gid} was removed, and its peers have ended: `{add}` starts them and adds the group", USAGE)
     if gid not in groups:
-        fail(
-            f"cluster.toml has no group {gid}: if its peers run, use --address; `shardkv group add {gid}` makes a new one",
-            USAGE,
-        )
+        fail(f"cluster.toml has no group {gid}: if its peers run, use --address; `{add}` makes a new one", USAGE)
     return groups[gid].addresses if manifest.local else run(lambda: present_group(manifest, gid))
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
+from shardkv.shell import command
 from shardkv.tools.cli.common import (
     client_options,
     dir_option,
@@ -168,8 +169,8 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
         if file.name.startswith("server-0-"):
             click.echo(f"{file}: copy it to its machine, move old data there away, and run `shardkv serve --new`")
     if files:
-        incarnations = ",".join(map(str, cluster.manifest.groups[0].incarnations))
-        click.echo(f"Controllers without settings files need `--found group --incarnations {incarnations}` instead")
+        found = command("", found="group", incarnations=",".join(map(str, cluster.manifest.groups[0].incarnations)))
+        click.echo(f"Controllers without settings files need `{found}` instead")
     if new:
         click.echo(
             f'The peers of living groups need `controllers = "{",".join(new)}"`, and a restart if that is new to them. '

@@ -9,11 +9,11 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from textwrap import wrap
 from typing import TYPE_CHECKING
 
 import click
 
+from shardkv.shell import wrapped
 from shardkv.tools.cli.common import dir_option, json_option, known_peers, run, tell, with_cluster
 from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_keys
@@ -94,15 +94,15 @@ def _lines(health: Health) -> Iterator[str]:
             yield f"{row['name']:<12} {state_word(row):<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
             waits = health.empty.get(row["name"], "")
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):
-                yield from wrap(warning, 78, initial_indent="    ", subsequent_indent="    ")
+                yield from wrapped(warning, 78, "    ", "    ")
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
     for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):
-        yield from wrap(text, 80, subsequent_indent="    ", break_on_hyphens=False)
+        yield from wrapped(text, 80, rest="    ")
     for step in health.steps:
         yield ""
         text = f"{'UNFINISHED' if step.is_due else 'next'}: {step.text}{':' * bool(step.commands)}"
-        yield from wrap(text, 80, subsequent_indent="    ", break_on_hyphens=False)
+        yield from wrapped(text, 80, rest="    ")
         for command in step.commands:
             yield _for_a_shell(command)
     if any(step.commands for step in health.steps):
@@ -110,9 +110,9 @@ def _lines(health: Health) -> Iterator[str]:
 
 
 def _for_a_shell(command: str) -> str:
-    """Long commands are continued before an option."""
+    """Long commands are continued before an option, but never inside of quotes."""
     lines = ["  $"]
-    for part in re.split(r" (?=--(?:ctrl|from|to|lost|dir|address) )", command):
+    for part in re.findall(r"\S(?:\\.|'[^']*'|(?! --(?:ctrl|from|to|lost|dir|address) ).)*", command):
         if len(lines[-1]) + len(part) > 77 and lines != ["  $"]:
             lines.append("     ")
         lines[-1] += f" {part}"

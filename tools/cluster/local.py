@@ -31,6 +31,7 @@ from shardkv.raftlog.config import ELECTION_MOST_MS
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
+from shardkv.shell import command
 from shardkv.store.directory import sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.cluster.errors import ClusterError, Tell, TooFewPeers, WrongCall
@@ -637,12 +638,16 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
         with self.locked(there=True):
             gid, _ = self._numbers(name)
             if not self.manifest.local:
-                raise ClusterError(f"{name} is started by `shardkv serve {name}.toml` on its own machine")
+                raise ClusterError(
+                    f"{name} is started by `{command('shardkv serve', name + '.toml')}` on its own machine"
+                )
             if not self.manifest.groups[gid].created:
                 raise ClusterError(f"{name} is not made yet: run `shardkv up`")
             if not self.manifest.groups[gid].active:
-                way = f"unless it was given up, `shardkv group add {gid}` starts its peers, and it joins"
-                raise ClusterError(f"group {gid} was removed: {way}")
+                add = command("shardkv group add", gid, dir=self._as_given)
+                raise ClusterError(
+                    f"group {gid} was removed: unless it was given up, `{add}` starts its peers, and it joins"
+                )
             self._must_have_floor([name])
             report = UpReport()
             self.start_one(name, report)

@@ -428,7 +428,9 @@ def is_vacant(directory: Path) -> bool:
 
 def data_lost_text(name: str, directory: Path) -> str:
     """The message about a peer whose data directory is missing or empty."""
+    from shardkv.shell import command  # `get` and `put` load this module
+
     return (
         f"{name}: its data directory {directory} is missing or empty. If you have it, put it back as it was. If it is lost, "
-        f"run `shardkv peer replace {name} --dir {directory.parent}`. That needs a majority of its group"
+        f"run `{command('shardkv peer replace', name, dir=directory.parent)}`. That needs a majority of its group"
     )

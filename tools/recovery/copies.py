@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from pathlib import Path
-from shlex import quote
 from typing import NamedTuple
 
 from shardkv.ctrler.rebuild import listed
@@ -22,6 +21,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import read_boot, read_clock, read_time
 from shardkv.raftlog.types import ZERO, LogId
 from shardkv.shard_copy import first_count
+from shardkv.shell import command
 from shardkv.store.engine import StoreError
 from shardkv.tools.backup.file import open_backup, utc_text
 from shardkv.tools.backup.source import OldShards, StoredShards, checked_rows
@@ -145,7 +145,8 @@ def newer_copies(
                 yield f"{place} may have a newer copy, but it cannot be read: {error.why}"
             continue
         if newer := [shard for shard, changes in found if changes > max(taken.get(shard, changes), 0)]:
-            yield f"{place} has a NEWER copy of {listed('shard', newer)}. To keep it, add `--from {quote(str(place))}`"
+            option = command("", from_=place)
+            yield f"{place} has a NEWER copy of {listed('shard', newer)}. To keep it, add `{option}`"
 
 
 def _directory(stack: ExitStack, path: Path, cluster: Cluster, wall_ms: Callable[[], int]) -> Source:

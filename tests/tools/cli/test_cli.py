@@ -159,7 +159,7 @@ def test_a_group_that_was_removed_cannot_join_without_its_peers(tmp_path: Path) 
     assert manifest is not None
     write_manifest(tmp_path, manifest.with_group(2, replace(manifest.groups[2], active=False)))
     result = call("ctrl", "join", "2", "--dir", tmp_path)
-    assert result.exit_code == 2 and "`shardkv group add 2`" in result.stderr
+    assert result.exit_code == 2 and "`shardkv group add 2 --dir " in result.stderr
 
 
 def test_limits_and_metrics_stay_when_the_settings_are_written_again(tmp_path: Path) -> None:

@@ -1,7 +1,9 @@
 """`shardkv status` against peers that say what a test tells them to, in virtual time."""
 
 import json
+import subprocess
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -20,7 +22,7 @@ from shardkv.tools.cluster.procedures.members import refuse_if_needed
 from shardkv.tools.cluster.remote import running, survey
 from shardkv.tools.cluster.remote.known import KnownPeers
 from shardkv.tools.cluster.remote.running import RunningCluster
-from shardkv.tools.cluster.remote.unfinished import Situation
+from shardkv.tools.cluster.remote.unfinished import Situation, unfinished
 from tests.support.fake_peers import THREE, Peers, address, config, virtually
 
 
@@ -337,3 +339,14 @@ def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
     peers.repairs = [["rebuild", 0, 1, [1], ""]]
     told = status(peers)
     assert told.code == 1 and "$ shardkv ctrl rebuild Then" in told.text and "recover" not in told.text
+
+
+@pytest.mark.parametrize("name", ["my data", "it's --dir x", "a --to b's --from c", "$(x) `y`", "two  spaces\n."])
+def test_a_long_command_can_be_pasted_whatever_its_folder_is_called(name):
+    folder, lost = Path("x" * 70, name), frozenset({2})
+    (step,) = unfinished(
+        Situation(folder, num=1, members=lost | {1}, down=lost, on_disk={"server-2-0": folder / "old"})
+    )
+    printed = command._for_a_shell(step.commands[0]).replace("$ shardkv", "printf '%s|'", 1)
+    words = subprocess.run(["sh", "-c", printed], capture_output=True, text=True, check=True).stdout
+    assert words == f"recover|2|--from|{folder}/old|--dir|{folder}|" and printed.count("\\\n") == 2

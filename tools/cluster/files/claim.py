@@ -48,8 +48,11 @@ def refuse_other_data(folder: Path) -> None:
             f"{folder} has the data of a peer or another database: give the cluster a folder of its own"
         )
     if (folder / "state" / DATA_FILE).exists():
+        from shardkv.shell import command  # `get` and `put` load this module
+
         raise SettingsError(
-            f"{folder} is a store: give the cluster a folder of its own; `shardkv up --from {folder}` copies the keys"
+            f"{folder} is a store: give the cluster a folder of its own; "
+            f"`{command('shardkv up', from_=folder)}` copies the keys"
         )
 
 

@@ -12,6 +12,7 @@ from shardkv.peer.first_format import refuse_old_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
 from shardkv.raftlog.types import NEAR
+from shardkv.shell import command
 from shardkv.store.directory import sync_directory
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
@@ -81,7 +82,8 @@ def refuse_existing(settings: PeerSettings) -> None:
 def _other_disk_text(settings: PeerSettings, own: int) -> str:
     head = f"{settings.directory} has incarnation {own}, and the settings say {settings.incarnation}"
     if abs(own - settings.incarnation) < NEAR:
-        return f"{head}: this disk was replaced. Put the newer one back, or run `shardkv peer replace {settings.name}`"
+        again = command("shardkv peer replace", settings.name)
+        return f"{head}: this disk was replaced. Put the newer one back, or run `{again}`"
     if settings.gid:
         return f"{head}: they are of two groups with the number {settings.gid}. Use the file that has made this disk"
     return (

@@ -23,13 +23,7 @@ from shardkv.tools.cluster.files.setting_table import (
     written_values,
 )
 from shardkv.tools.cluster.files.toml_edit import TomlEdit
-from shardkv.tools.cluster.files.toml_file import (
-    SettingsError,
-    TomlTable,
-    shown,
-    toml_text,
-    write_durably,
-)
+from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, shown, toml_text, write_durably
 from shardkv.user_files import read_toml, without_secrets
 
 FORMAT = 1
@@ -45,7 +39,11 @@ OPTIONAL_KEYS = tuple(row.key for row in KEYS[File.PEER] if row.follows)
 def read_file(path: Path, newest: int) -> TomlTable:
     """A file of either kind. Raises `SettingsError` if it has another format."""
     if (path.parent / WORK).exists():
-        raise SettingsError(f"{path.parent}: its upgrade is not finished: run `shardkv upgrade --dir {path.parent}`")
+        from shardkv.shell import command  # `get` and `put` load this module
+
+        raise SettingsError(
+            f"{path.parent}: its upgrade is not finished: run `{command('shardkv upgrade', dir=path.parent)}`"
+        )
     found = TomlTable.read(path)
     found.version("format", newest)
     if is_old_settings(found.values):

@@ -22,6 +22,7 @@ from shardkv.protocol import Method
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.net.base import Denied
 from shardkv.raftlog.types import NEEDS_UPGRADE, LogId
+from shardkv.shell import command
 from shardkv.store.directory import sync_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.claim import REMOVED
@@ -59,7 +60,8 @@ class _Change:
         self.gid, self.peer = numbers
         if self.gid not in manifest.groups or not manifest.groups[self.gid].active:
             where = "" if manifest.local else f" in {MANIFEST_FILE}, and the controllers name none that answers"
-            raise WrongCall(f"there is no group {self.gid}{where}: `shardkv group add {self.gid}` adds one")
+            add = command("shardkv group add", self.gid, dir=cluster._as_given)
+            raise WrongCall(f"there is no group {self.gid}{where}: `{add}` adds one")
         if (self.gid, manifest.store) == (0, "kvsrv"):
             raise WrongCall("the controller is a kvsrv: one server, which has no group")
 

@@ -14,6 +14,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.places import CA_FILE, MANIFEST_FILE, peer_name, settings_file
 from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.shell import command
 from shardkv.tools.cluster.errors import WrongCall
 from shardkv.tools.cluster.files.settings import (
     GroupSpec,
@@ -162,7 +163,7 @@ async def _refuse_taken(
     elif gid not in manifest.groups and any(gid in past.config.groups for past in await client.history()):
         raise WrongCall(
             f"a group {gid} has left the cluster, and this {MANIFEST_FILE} is too old to have it: take another number, "
-            f"or let it return with `shardkv ctrl join {gid} --address ...`"
+            f"or let it return with `{command('shardkv ctrl join', gid, address='HOST:PORT')}`"
         )
 
 

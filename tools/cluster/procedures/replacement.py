@@ -29,6 +29,7 @@ from shardkv.places import peer_name, settings_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import NO_MAJORITY, LogId
+from shardkv.shell import command
 from shardkv.store.directory import has_owner
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.peer_directory import aside_place, refuse_foreign, set_aside
@@ -71,7 +72,8 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
         if manifest is not None and local and not manifest.groups[settings.gid].created:
             raise ClusterError(f"{name} is not made yet: run `shardkv up`")
         if has_owner(settings.directory / "log", strict=True) or (local and cluster.process(name).is_running()):
-            raise WrongCall(f"{name} runs: end it first" + (f" (`shardkv peer kill {name}`)" if local else ""))
+            kill = command("shardkv peer kill", name, dir=cluster._as_given)
+            raise WrongCall(f"{name} runs: end it first" + (f" (`{kill}`)" if local else ""))
         refuse_foreign(settings)
         aside_place(settings.directory)  # raises now, before the group is asked
         if manifest is not None and local:
@@ -84,7 +86,7 @@ async def replace_peer(cluster: LocalCluster, name: str, limit_s: float = REPLAC
             cluster.start_one(name, UpReport())
             await cluster.process(name).wait_event("listening", limit_s)
         else:
-            cluster.tell(f"start it: `shardkv serve {cluster.folder / name}.toml`")
+            cluster.tell(f"start it: `{command('shardkv serve', settings_file(cluster.folder, name))}`")
     return at
 
 

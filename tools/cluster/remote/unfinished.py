@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from shlex import quote
 from typing import NamedTuple
 
 from shardkv.places import split_name
+from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
 
 NEW_ADDRESS = "HOST:PORT"
@@ -77,7 +77,7 @@ class Step(NamedTuple):
     @property
     def advice(self) -> str:
         """The commands, in one line."""
-        return ", then ".join(f"`{command}`" for command in self.commands)
+        return ", then ".join(f"`{one}`" for one in self.commands)
 
     def __str__(self) -> str:
         return f"{self.text}: {self.advice}" if self.commands else self.text
@@ -96,7 +96,7 @@ def unfinished(now: Situation) -> list[Step]:
         return [*steps, first]
     if now.stopped:
         text = f"{_named(now.stopped)}: most peers do not run. Start them"
-        steps.append(Step("stopped", text, [_command(now, "up --detach")], is_due=False))
+        steps.append(Step("stopped", text, [command("shardkv up --detach", dir=now.folder)], is_due=False))
     steps += _without_disks(now)
     if 0 in now.down:
         return [*steps, _renewal(now)]
@@ -108,10 +108,10 @@ def unfinished(now: Situation) -> list[Step]:
     if len(levels := sorted(set(now.levels.values()))) > 1:
         at = (f"{_named([gid for gid in now.levels if now.levels[gid] == level])} at level {level}" for level in levels)
         text = f"an upgrade was interrupted, or still runs ({', '.join(at)}). When all peers run, finish it"
-        steps.append(Step("upgrade", text, [_command(now, "upgrade")], is_due=False))
+        steps.append(Step("upgrade", text, [command("shardkv upgrade", dir=now.folder)], is_due=False))
     elif now.nameless:
         text = f"{_named(now.nameless)}: no identity yet. If that stays, see that the peers with its shards run, then"
-        steps.append(Step("identity", text, [_command(now, "upgrade")], is_due=False))
+        steps.append(Step("identity", text, [command("shardkv upgrade", dir=now.folder)], is_due=False))
     return steps
 
 
@@ -125,7 +125,9 @@ def _without_disks(now: Situation) -> Iterator[Step]:
         else:
             text += "see below"
         if waiting := sorted(lost - now.members):
-            pods = ", ".join(f"`kubectl delete pod -l app=shardkv,group={gid}`" for gid in waiting)
+            pods = ", ".join(
+                f"`{command('kubectl delete pod -l', 'app=shardkv,group=' + str(gid))}`" for gid in waiting
+            )
             text += f". On Kubernetes, a setting reaches waiting pods only if you apply it and then run {pods}"
         yield Step("empty", text, is_due=False)
 
@@ -135,10 +137,10 @@ def _first_keys(now: Situation) -> Step | None:
     kind = Origin.parse(now.source).kind if now.local or now.num == 0 else ""
     if now.due == "restore" or kind == "restore":
         text = "the restore was interrupted, or still runs. Finish it with the same backup"
-        return Step("restore", text, [_command(now, "restore BACKUP")])
+        return Step("restore", text, [command("shardkv restore BACKUP", dir=now.folder)])
     if kind == "folder":
         text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
-        return Step("up", text, [_command(now, "up --detach --from FOLDER")])
+        return Step("up", text, [command("shardkv up --detach --from FOLDER", dir=now.folder)])
     return None
 
 
@@ -151,10 +153,10 @@ def _renewal(now: Situation) -> Step:
         text += "If peers were exchanged, this cluster.toml may be old: take the newest. " * (not now.running)
     text += "If most are lost for good, make new ones"
     if now.local:
-        return Step("renew", text, [_command(now, "ctrl renew")], is_due=False)
+        return Step("renew", text, [command("shardkv ctrl renew", dir=now.folder)], is_due=False)
     at_hand = {*now.running, *now.on_disk, *now.empty}
     kept = [at if name in at_hand else NEW_ADDRESS for name, at in now.controllers.items()]
-    renew = _command(now, " ".join(["ctrl renew", *(f"--ctrl {address}" for address in kept)]))
+    renew = command("shardkv ctrl renew", ctrl=kept, dir=now.folder)
     text += f" ({NEW_ADDRESS} is on a new machine)" * (NEW_ADDRESS in kept)
     return Step("renew", text, [*_stops(now, {0}), renew], is_due=False)
 
@@ -165,7 +167,7 @@ def _rebuild(now: Situation) -> Step:
         text = f"{_named(now.leading & now.left_out)} came back, but the last rebuild went on without that"
     lost = sorted(now.down & now.groups - now.retired)
     text += f". Start {_named(lost)} first, if the peers still have their disks, and leave out --lost" * bool(lost)
-    return Step("rebuild", text, [_command(now, " ".join(["ctrl rebuild", *(f"--lost {gid}" for gid in lost)]))])
+    return Step("rebuild", text, [command("shardkv ctrl rebuild", lost=lost, dir=now.folder)])
 
 
 def _recovery(now: Situation, lost: frozenset[int]) -> Step:
@@ -174,23 +176,23 @@ def _recovery(now: Situation, lost: frozenset[int]) -> Step:
     if lost - waiting:
         texts.append(f"{_named(lost - waiting)}: no majority. If the peers can start from their own disks, start them")
     survivors = _peers_of(lost, {*now.running, *now.on_disk})
-    sources = [quote(str(now.on_disk.get(name) or (now.folder or Path()) / name)) for name in survivors]
+    sources: list[Word] = [now.on_disk.get(name) or (now.folder or Path()) / name for name in survivors]
     if elsewhere := [name for name in survivors if name not in now.on_disk]:
         what = "the directory" + " (--data)" * bool(now.empty)
         texts.append(f"A recovery needs a copy of {what} of {', '.join(elsewhere)} here, made when it has ended")
     if lost - {gid_in(name) for name in survivors}:
         sources.append("SURVIVOR_OR_BACKUP")
-    commands, words = list(_stops(now, lost)), ["recover", *map(str, sorted(lost)), *(f"--from {at}" for at in sources)]
+    commands, target = list(_stops(now, lost)), None
     texts.append("Recover the shards" if lost == waiting else "If most are lost for good, recover the shards")
     if not now.members - lost:
         target, more = _target(now)
         commands += more
-        words.append(f"--to {target}")
         how = "--found group" if now.empty else "shardkv serve --new"
         if not now.local and target not in now.leading:
             when = "Between `group add` and `recover`" if more else "Before `recover`"
             texts.append(f"{when}, start the peers of group {target} with `{how}`, and do not let it join")
-    return Step("recover", ". ".join(texts), [*commands, _command(now, " ".join(words))], is_due=bool(waiting))
+    commands.append(command("shardkv recover", *sorted(lost), from_=sources, to=target, dir=now.folder))
+    return Step("recover", ". ".join(texts), commands, is_due=bool(waiting))
 
 
 def _target(now: Situation) -> tuple[int, list[str]]:
@@ -198,11 +200,12 @@ def _target(now: Situation) -> tuple[int, list[str]]:
     if spare := now.groups - now.members - now.retired - {0}:
         return min(spare & now.leading or spare), []
     gid = max(now.highest, *now.groups, *now.members, *now.retired) + 1
-    return gid, [] if now.local else [_command(now, f"group add {gid} --address {','.join([NEW_ADDRESS] * 3)}")]
+    add = command("shardkv group add", gid, address=",".join([NEW_ADDRESS] * 3), dir=now.folder)
+    return gid, [] if now.local else [add]
 
 
 def _stops(now: Situation, gids: frozenset[int] | set[int]) -> Iterator[str]:
-    return (_command(now, f"peer stop {name}") for name in _peers_of(gids, set(now.running)))
+    return (command("shardkv peer stop", name, dir=now.folder) for name in _peers_of(gids, set(now.running)))
 
 
 def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
@@ -212,10 +215,6 @@ def _peers_of(gids: frozenset[int] | set[int], names: set[str]) -> list[str]:
 def gid_in(name: str) -> int:
     """The group of the peer with this name. -1 if it is no such name."""
     return (split_name(name) or (-1,))[0]
-
-
-def _command(now: Situation, words: str) -> str:
-    return f"shardkv {words}" + ("" if now.folder is None else f" --dir {quote(str(now.folder))}")
 
 
 def _named(gids: frozenset[int] | Sequence[int]) -> str:
