@@ -68,13 +68,13 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
     Example: shardkv ctrl rebuild
     --json: num, shards [gid per shard], lost [gid of each group that waits for `shardkv recover`], note.
     """
-    from shardkv.tools.cluster.procedures.renewal import switch_off
+    from shardkv.tools.cluster.procedures.renewal import note_repair
 
     groups = {} if connect is not None else run(lambda: _prepare(folder))
     known = known_peers(folder, connect)
     config, made, retired = with_cluster(known, lambda cluster: _rebuild(cluster.controllers, groups, lost, deadline))
     if connect is None:
-        switch_off(folder, retired)
+        note_repair(folder, retired)
     if as_json:
         put_out({"num": config.num, "shards": config.shards, "lost": made.lost, "note": made.text})
         return

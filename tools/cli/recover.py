@@ -68,7 +68,7 @@ def recover(
               shardkv recover 1 2 --from nightly.backup --to 3
     --json: num, shards [gid per shard], may_be_lost [text].
     """
-    from shardkv.tools.cluster.procedures.renewal import switch_off
+    from shardkv.tools.cluster.procedures.renewal import note_repair
 
     if not paths and not empty:
         fail("say where the keys come from: --from a survivor's directory or a backup, or --empty", USAGE)
@@ -80,7 +80,7 @@ def recover(
     with ExitStack() as stack:
         config, losses = with_cluster(known_peers(folder, connect), lambda remote: _recover(order, remote, stack))
     if connect is None:
-        switch_off(folder, gids)
+        note_repair(folder, gids)
     if as_json:
         put_out({"num": config.num, "shards": config.shards, "may_be_lost": losses})
         return

@@ -246,6 +246,7 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             highest=max(manifest.groups),
             down=frozenset(down if manifest.local and manifest.published else ()),
             on_disk=on_disk,
+            unstarted=() if manifest.local or manifest.groups[0].created else manifest.groups[0].incarnations,
         )
 
     @contextmanager

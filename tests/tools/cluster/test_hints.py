@@ -14,7 +14,7 @@ import trio
 
 import shardkv
 from shardkv.places import read_contact
-from shardkv.tools.cluster.files.settings import read_settings
+from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from tests.support.cli import call
 from tests.support.disasters import Load, last_puts
@@ -127,6 +127,7 @@ def test_an_operator_who_only_follows_the_hints_gets_all_surviving_keys_back(mac
     acknowledged = trio.run(write_until_the_accident, machines)
     typed = follow_the_hints(machines)
     assert [one for one in typed if one != "peer stop"] == ["ctrl renew", "ctrl rebuild", "group add", "recover"]
+    assert need_manifest(Path("a")).groups[0].created  # so `status` no longer takes the controllers for new ones
     survived = last_puts(Path("a/server-1-0")) | last_puts(Path("a/server-2-0"))
     assert survived.keys() == acknowledged
     with shardkv.connect_sync("a") as kv:

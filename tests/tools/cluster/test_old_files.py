@@ -19,7 +19,7 @@ from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing
 from shardkv.tools.cluster.files.settings import need_manifest, read_settings
 from shardkv.tools.cluster.local import Layout, LocalCluster
-from shardkv.tools.cluster.procedures.renewal import renew_controllers
+from shardkv.tools.cluster.procedures.renewal import note_repair, renew_controllers
 from shardkv.tools.cluster.processes import child_environment, free_ports, serve_command
 from shardkv.tools.cluster.remote.peer_calls import controller_client, network, peer_status
 from tests.support.cli import call
@@ -286,3 +286,15 @@ def test_renewals_from_copies_of_one_file_make_controllers_that_are_strangers(si
         incarnations.append(read_settings(desk / "server-0-0.toml").incarnation)
     assert min(incarnations) == incarnations[0]
     assert all(abs(one - other) > NEAR for one, other in combinations(incarnations, 2))
+
+
+def test_after_a_renewal_status_offers_to_start_the_controllers_until_they_are_rebuilt(site: Site) -> None:
+    desk = site.desk()
+    for _ in range(2):
+        before = shardkv("status", desk, 1)
+        assert "$ shardkv ctrl renew" in before and "$ shardkv serve" not in before
+        trio.run(renew_controllers, LocalCluster(desk))
+        after = shardkv("status", desk, 1)
+        assert f"$ shardkv serve {desk}/server-0-0.toml --new" in after and "$ shardkv ctrl renew" not in after
+        assert f"--incarnations {read_settings(desk / 'server-0-0.toml').incarnation}`" in after
+        note_repair(desk, ())

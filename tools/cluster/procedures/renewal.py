@@ -15,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from shardkv.ctrler.first_change import renewed_incarnation
+from shardkv.ctrler.first_change import is_renewed, renewed_incarnation
 from shardkv.errors import Unavailable
 from shardkv.peer.settings import PeerSettings
 from shardkv.places import MANIFEST_FILE, settings_file
@@ -29,7 +29,7 @@ from shardkv.tools.cluster.files.settings import (
     MAX_INCARNATION,
     GroupSpec,
     Manifest,
-    read_manifest,
+    need_manifest,
     read_settings,
     write_manifest,
     write_peer_settings,
@@ -100,7 +100,7 @@ def _renewed(old: GroupSpec, known: Collection[int] = ()) -> GroupSpec:
     if room < MARGIN:
         raise ClusterError(f"the controllers have no greater incarnations than {last}")
     drawn = (last + MARGIN + secrets.randbelow(room) for _ in old.peers)
-    return replace(old, incarnations=tuple(map(renewed_incarnation, drawn)))
+    return replace(old, incarnations=tuple(map(renewed_incarnation, drawn)), created=False)
 
 
 def _level_in(directories: Iterable[Path]) -> int:
@@ -121,7 +121,7 @@ async def _renew_here(cluster: LocalCluster, manifest: Manifest) -> None:
     await cluster._end(cluster.running(0))
     for name in manifest.names(0):
         set_aside(folder / name)
-    write_manifest(folder, manifest.with_group(0, replace(manifest.groups[0], created=False)))
+    write_manifest(folder, manifest)
     cluster._create_data(manifest, 0, level)
     manifest.write_settings(folder, 0, cluster.routes)
     write_manifest(folder, manifest.with_group(0, replace(manifest.groups[0], created=True)))
@@ -212,10 +212,11 @@ async def _require_stopped(manifest: Manifest, here: Sequence[PeerSettings], add
             await trio.sleep(10 * ASK_AGAIN_S)
 
 
-def switch_off(folder: Path, gids: Collection[int]) -> None:
-    """Note in cluster.toml, if there is one, that these groups are retired. `up` and `status` then leave them out."""
-    manifest = read_manifest(folder)
-    for gid in gids:
-        if manifest is not None and gid in manifest.groups and manifest.groups[gid].active:
-            manifest = manifest.with_group(gid, replace(manifest.groups[gid], active=False))
-            write_manifest(folder, manifest)
+def note_repair(folder: Path, retired: Collection[int]) -> None:
+    """After a rebuild or a recovery, note in cluster.toml that the controllers have run, and that these groups are retired.
+    `up` and `status` then leave them out."""
+    manifest = need_manifest(folder)
+    groups = {gid: replace(group, active=False) if gid in retired else group for gid, group in manifest.groups.items()}
+    groups[0] = replace(groups[0], created=groups[0].created or is_renewed(groups[0].incarnations[0]))
+    if groups != manifest.groups:
+        write_manifest(folder, replace(manifest, groups=groups))

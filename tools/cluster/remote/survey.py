@@ -160,6 +160,7 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
     returned = {address: peer_name(0, status["peer"]) for address, status in old.items()}
     empty = [row for row in health.rows if row["state"] == "empty"]
     returned |= {row["address"]: row["name"] for row in (*answering, *empty) if row["gid"] in given_up}
+    have_run = any(row["commit"] and row["incarnation"] in told.unstarted for row in answering)
     return replace(
         told,
         has_a_past=told.has_a_past or (bool(claim) and not told.local),
@@ -171,4 +172,5 @@ def _completed(told: Situation, health: Health, retired: frozenset[int], old: Ma
         running=frozenset(row["name"] for row in answering),
         empty=frozenset(row["name"] for row in empty),
         returned=returned,
+        unstarted=() if have_run else told.unstarted,
     )

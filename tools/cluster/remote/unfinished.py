@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.places import split_name
+from shardkv.places import settings_file, split_name
 from shardkv.shell import Word, command
 from shardkv.tools.cluster.files.manifest import Origin
 
@@ -53,6 +53,8 @@ class Situation:
     """Those without a majority, perhaps for good."""
     controllers: Mapping[str, str] = field(default_factory=dict)
     """Their addresses, by name."""
+    unstarted: Sequence[int] = ()
+    """Their incarnations, unless the file or a peer shows that they have run."""
     running: frozenset[str] = frozenset()
     on_disk: Mapping[str, Path] = field(default_factory=dict)
     """The peers that answer, and those whose directories are at hand."""
@@ -99,7 +101,7 @@ def unfinished(now: Situation) -> list[Step]:
         steps.append(Step("stopped", text, [command("shardkv up --detach", dir=now.folder)], is_due=False))
     steps += _without_disks(now)
     if 0 in now.down:
-        return [*steps, _renewal(now)]
+        return [*steps, _first_start(now) or _renewal(now)]
     is_empty = now.num == 0 and not now.members
     if (is_empty and (now.due or now.has_a_past)) or now.leading & now.members & (now.left_out - now.retired):
         return [*steps, _rebuild(now)]
@@ -142,6 +144,29 @@ def _first_keys(now: Situation) -> Step | None:
         text = "the first `up --from` was interrupted, or still runs. Finish it with the same folder"
         return Step("up", text, [command("shardkv up --detach --from FOLDER", dir=now.folder)])
     return None
+
+
+def _first_start(now: Situation) -> Step | None:
+    """None unless `ctrl renew` has just made the controllers. The rebuild may have been run from another copy of the files,
+    so the text also covers controllers that have run."""
+    if not now.unstarted:
+        return None
+    from shardkv.ctrler.first_change import is_renewed  # it loads most of a peer
+
+    if not all(map(is_renewed, now.unstarted)):
+        return None
+    found = command("", found="group", incarnations=",".join(map(str, now.unstarted)))
+    text = (
+        "the controllers that `ctrl renew` has made have no majority. If they have run before, start them from their own "
+        "disks; renew them again only if most of those are lost. If they have never run, start each on its machine, so that "
+        f"`ctrl rebuild` can follow. A peer without a settings file needs `{found}`"
+    )
+    names = sorted(now.controllers.keys() - now.running - now.empty)
+    starts = [
+        command("shardkv serve", settings_file(now.folder or Path(), name), new=name not in now.on_disk)
+        for name in names
+    ]
+    return Step("start", text + ". For the others" * bool(starts), starts, is_due=False)
 
 
 def _renewal(now: Situation) -> Step:
