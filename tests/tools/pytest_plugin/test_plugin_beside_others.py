@@ -291,7 +291,7 @@ def test_simulated_tests_run_and_leave_nothing_behind(project: Project) -> None:
     project.write({"test_it.py": AFTERWARDS})
     said = project.pytest("--shrink --sim-events events")
     assert result(said) == "1 failed, 6 passed"
-    assert "test_swept: 1 of 1 points of a, in 5 plays" in said
+    assert "test_swept: 2 of 2 points of a, all 2 disk states" in said
     assert "pytest test_it.py::test_fails --sim-seed 1\n" in said and "pytest test_fails_seed_1.py\n" in said
 
 
