@@ -43,3 +43,6 @@ IDENTITIES: Final = 6
 """A group has an identity, and the controllers know which one bears each number (`shardkv.ctrler.identities`)."""
 DUE_WORK: Final = 6
 """Controllers without a configuration store that they wait for a rebuild or a restore (`shardkv.ctrler.first_change`)."""
+
+FAIR_EXPIRY: Final = 7
+"""An EXPIRE removes rows from all shards in turn, not from the lowest shard first (`shardkv.machine.expiry`)."""

@@ -226,7 +226,7 @@ class FolderServer:
             if self._process == os.getpid() and not self._over:
                 self._store.close()
                 with trio.move_on_after(CLOSE_S, shield=True):
-                    await self._writer.drain()
+                    await self._store.drain()
         finally:
             await self._close()
 

@@ -48,6 +48,9 @@ CLOCK_GAP_MS = 5000
 WATCH_S = 20.0
 """How long a WATCH waits for a change."""
 
+LOCK_WAIT_S = 10.0
+"""The longest time that a LOCK_TURN waits."""
+
 MAX_ENTRIES_BYTES = MAX_VALUE_BYTES + 2048
 """The largest `entries` of an INSTALL_CHUNK, in bytes."""
 

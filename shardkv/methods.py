@@ -25,7 +25,7 @@ from shardkv.limits import (
     checked_position,
     checked_shard,
 )
-from shardkv.protocol import Field, Method, number, optional
+from shardkv.protocol import Field, Method, Turn, number, optional
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
@@ -35,7 +35,7 @@ ARGUMENT_BYTES = 1 << 10
 MAX_PEER = (1 << 31) - 1
 """The highest number of a peer."""
 TICKET_BYTES = 16
-"""The length of the name that a backup gives to its view of a shard."""
+"""The length of the name that a backup gives to its view of a shard, and of the value of a lock."""
 WORDS_MAX_BYTES = 16 << 10
 """The longest command of a PEER_VIEW, in bytes."""
 
@@ -50,7 +50,7 @@ class Way(Enum):
     READ_ANYWHERE = auto()
     """Any peer reads its own state."""
     WATCH = auto()
-    """As READ, and it may wait for a change."""
+    """By the leader, and it may wait for a change."""
     BACKUP = auto()
     """From a view of a shard (`shardkv.peer.shard_views`)."""
     PEER = auto()
@@ -146,7 +146,7 @@ def _page_bytes(value: Any) -> int:
 
 def _ticket(value: Any) -> bytes:
     if type(value) is not bytes or len(value) != TICKET_BYTES:
-        raise CodecError(f"the ticket of a view is {TICKET_BYTES} bytes, not {shown(value)}")
+        raise CodecError(f"a ticket is {TICKET_BYTES} bytes, not {shown(value)}")
     return value
 
 
@@ -205,6 +205,7 @@ METHODS: Methods = {
     Method.TICK: Row(Role.READ, Way.READ, each(checked_shard)),
     Method.CHANGES: Row(Role.READ, Way.READ, _WATCH),
     Method.WATCH: Row(Role.READ, Way.WATCH, _WATCH),
+    Method.LOCK_TURN: Row(Role.WRITE, Way.WATCH, each(_key, _ticket, number(0, len(Turn) - 1, "`what`"))),
     Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, _held),
     Method.IDENTITY: Row(Role.PEER, Way.READ_ANYWHERE, each()),
     Method.READ_SHARD: Row(Role.PEER, Way.READ_ANYWHERE, _READ_SHARD),

@@ -64,6 +64,7 @@ class Method(IntEnum):
     TICK = 12
     IDENTITY = 13
     EXPIRY = 30
+    LOCK_TURN = 15
     PEER_INFO = 64
     PEER_STATUS = 65
     PEER_TRANSFER = 66
@@ -79,6 +80,14 @@ class Method(IntEnum):
     BACKUP_OPEN = 80
     BACKUP_PAGE = 81
     PEER_COMPACT = 82
+
+
+class Turn(IntEnum):
+    """What a LOCK_TURN wants: its place in a lock's queue now, the same when its turn has come, or to give the place up."""
+
+    ASK = 0
+    WAIT = 1
+    LEAVE = 2
 
 
 CONTROL_METHODS = range(32, 64)

@@ -84,6 +84,7 @@ OK_FIELDS: dict[Method, int] = {
     Method.IDENTITY: 1,
     Method.WATCH: 2,
     Method.CHANGES: 3,
+    Method.LOCK_TURN: 1,
     Method.BACKUP_OPEN: 6,
     Method.BACKUP_PAGE: 3,
 }

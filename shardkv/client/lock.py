@@ -11,6 +11,9 @@ come back, so each holder has a greater token than all before.
 * If this process is paused, it may go on for a moment when it has lost the lock. The servers then refuse what it writes
   with `put(..., lock=lock)` or `txn(..., when=[lock.held])`.
 
+A waiter writes the key when the leader says that it is its turn (`shardkv.peer.lock_queues`). If the leader has no queue, it
+watches the key, and tries whenever that is missing.
+
 Each use of a `Lock` is a `_Hold`. One task of the client takes, renews and gives back its key, so it does not matter when
 the caller is cancelled.
 """
@@ -21,8 +24,8 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -36,13 +39,18 @@ import trio
 from shardkv import txn
 from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
 from shardkv.client.background import Runner
+from shardkv.client.group_caller import another_format
 from shardkv.client.loop import soon_here
 from shardkv.client.presence import PerProcess
 from shardkv.client.router import REFUSED, Router
-from shardkv.client.watch import SILENT_S, Watch
+from shardkv.client.session import read_result
+from shardkv.client.watch import LOOK_S, SILENT_S, Lookouts, Watch
+from shardkv.codes import Code
 from shardkv.errors import _ADVICE, KvError, LockHeld, LockLost, Maybe, Unavailable
-from shardkv.protocol import Check, Step
-from shardkv.replies import Versioned
+from shardkv.limits import LOCK_WAIT_S
+from shardkv.protocol import Check, Method, Step, Turn
+from shardkv.raftlog.codec import CodecError
+from shardkv.replies import OK_FIELDS, Reply, Versioned, code_in, decode_reply, number_of
 
 RETRY_S = 0.1
 """How long to wait if the servers cannot take the request, for example because their disks are full."""
@@ -54,6 +62,14 @@ SURE = 0.8
 WAKE_S = 0.25
 """How often a holder looks at its clocks. Trio's timers stand still during a suspend."""
 
+LATE_S = 0.2
+"""When a request that the leader answers at once is sent again."""
+LEAVE_S = 1.0
+"""How long a waiter tries to give up its place. The leader would soon pass it over anyway."""
+QUIET_S = 1.0
+"""For each waiter before it, a client waits this long before it checks that the leader is alive. So a long queue sends no
+more of these checks than a short one."""
+
 
 class LockClient(Protocol):
     """What a lock uses of a `Client`."""
@@ -62,7 +78,12 @@ class LockClient(Protocol):
     _now: Callable[[], float]
     _router: Router
     _holds: Holds
+    _lookouts: Lookouts
     deadline_s: float | None
+
+    async def _read(
+        self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any, *, ask_again_s: float | None = None
+    ) -> Reply: ...
 
     def here(self) -> LockClient:
         """See `Client.here`."""
@@ -228,6 +249,51 @@ class Holds(set["_Hold"]):
                     await hold._given.wait()
 
 
+class _Place:
+    """A waiter's place in the leader's queue. `value` is what it will write into the key. It runs in the client's loop."""
+
+    def __init__(self, client: LockClient, key: bytes, value: bytes) -> None:
+        self._client = client
+        self._key = key
+        self._value = value
+        self._is_answered = False
+        """It waits at a leader which has said that others come first."""
+
+    async def ask(self) -> int | None:
+        """Join the queue, or keep the place. Returns about how many come first, or None if the peer has no queue for this
+        waiter, as before 0.7.0. Raises `Unavailable`."""
+        reply = await self._send(Turn.ASK, self._client.deadline_s)
+        return read_result(reply, number_of) if reply.code is Code.OK else None
+
+    async def wait(self, ahead: int, give_up_at: float) -> bool:
+        """Wait for the turn. False if the leader or the shard is gone: then `ask` again."""
+        router, args = self._client._router, [self._key, self._value, int(Turn.WAIT)]
+        self._is_answered = True
+        while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
+            # At its deadline the caller must know whether the group is silent.
+            quiet_until = min(trio.current_time() + (ahead - 1) * QUIET_S, give_up_at - SILENT_S - 2 * LOOK_S)
+            reply = None
+            with self._client._lookouts.waiting_at(group, quiet_until):
+                reply = (await group.attempt(Method.LOCK_TURN, args, LOCK_WAIT_S + SILENT_S, late_s=LOOK_S)).reply
+            if reply is None or code_in(reply) is not Code.OK:
+                break
+            try:
+                ahead = number_of(decode_reply(reply, OK_FIELDS[Method.LOCK_TURN]))
+            except CodecError as error:
+                raise another_format(error) from error
+        self._is_answered = not ahead
+        return not ahead
+
+    async def leave(self) -> None:
+        """Give the place up, if the leader answers soon."""
+        with suppress(KvError, RuntimeError):  # the client may be closed
+            await self._send(Turn.LEAVE, LEAVE_S)
+
+    async def _send(self, what: Turn, deadline_s: float | None) -> Reply:
+        args = [self._key, self._value, int(what)]
+        return await self._client._read(Method.LOCK_TURN, args, self._key, deadline_s, ask_again_s=LATE_S)
+
+
 @dataclass(slots=True)
 class _News:
     """What the caller who has the turn at a lock object knows. Those who wait behind it have no news of their own."""
@@ -236,7 +302,7 @@ class _News:
     """Set when this caller has got the lock, or has given up."""
     held_at: float = -inf
     """When the lock was last known to be held. Infinite from when this caller gets it until its turn ends."""
-    watch: Watch | None = None
+    watch: Watch | _Place | None = None
     """With this it waits for another holder."""
 
     def is_held(self) -> bool:
@@ -262,6 +328,8 @@ class _Hold:
         self._asked: _Moment | None = None
         """Before the request with which the servers last gave or prolonged the lock."""
         self._is_over = self._is_ended = self._has_turn = self._may_be_stored = False
+        self._place: _Place | None = None
+        """Set while the leader may have this waiter in its queue."""
         self._news = lock._news
         self._why = "no answer yet"
         self._failure: Exception | None = None
@@ -329,6 +397,8 @@ class _Hold:
             await self._hold()
             with trio.move_on_after(self._ttl):
                 await self._give_back()
+            if self._place is not None:
+                await self._place.leave()
         finally:
             self._client._holds.discard(self)
             self._given.set()
@@ -370,8 +440,10 @@ class _Hold:
     async def _take(self) -> None:
         """Return when the lock is held, with time to renew it."""
         while True:
-            asked = _now()
             try:
+                if self._deadline_s != 0:
+                    await self._wait_in_queue()
+                asked = _now()
                 token: int | None = await self._try()
                 if token and asked.age_s() > self._sure_s / 2:
                     asked = _now()
@@ -381,15 +453,27 @@ class _Hold:
                 if self.give_up_at == inf and self._why.startswith(REFUSED):
                     self._client._router.tell(self._why.partition(": ")[2])
             if token and asked.age_s() < self._sure_s:
-                self.token, self._asked = token, asked
+                self.token, self._asked, self._place = token, asked, None
                 return
             if token != 0:
                 self._why = self._why if token is None else "they answer too slowly for its ttl"
                 await trio.sleep(RETRY_S)
             elif self._deadline_s == 0:
                 raise self._timeout()
-            else:
+            elif self._place is None:
                 await self._freed()
+
+    async def _wait_in_queue(self) -> None:
+        """Return when it is this waiter's turn, or without a `_place` if there is no queue."""
+        place = self._place = _Place(self._client, self._key, self._value)
+        while ahead := await place.ask():
+            self._news.held_at = trio.current_time()
+            with self._waiting(place):
+                if await place.wait(ahead, self.give_up_at):
+                    return
+            await trio.sleep(RETRY_S)
+        if ahead is None:
+            self._place = None
 
     async def _try(self) -> int:
         """Ask for the lock once. Returns the token, or 0 if somebody else has it."""
@@ -417,12 +501,19 @@ class _Hold:
 
     async def _freed(self) -> None:
         """Wait until the key is missing."""
-        watch = self._news.watch = self._client.watch(self._key)
-        self._why = "no answer any more; earlier somebody else held it"
-        try:
+        watch = self._client.watch(self._key)
+        with self._waiting(watch):
             async for change in watch:
                 if change.value is None:
                     return
+
+    @contextmanager
+    def _waiting(self, watch: Watch | _Place) -> Iterator[None]:
+        """In this block the lock counts as held by somebody else, as long as the servers answer `watch`."""
+        self._news.watch = watch
+        self._why = "no answer any more; earlier somebody else held it"
+        try:
+            yield
         finally:
             if self._news.watch is watch:  # a caller that is cancelled hands its turn on at once
                 self._news.watch = None

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Any, Protocol, Self
 
 import trio
@@ -415,18 +416,19 @@ class Lookouts:
     gone. One task for each group asks who leads, however many requests wait there."""
 
     def __init__(self) -> None:
-        self._waiting: dict[GroupCaller, dict[trio.CancelScope, str]] = {}
-        """For each group that has a task: the requests, and where each was sent."""
+        self._waiting: dict[GroupCaller, dict[trio.CancelScope, tuple[str, float]]] = {}
+        """For each group that has a task: the requests, where each was sent, and its `quiet_until`."""
 
     @contextmanager
-    def waiting_at(self, group: GroupCaller) -> Iterator[trio.CancelScope]:
-        """For a block that makes one attempt. It is cancelled if another peer leads, or if the group is silent."""
+    def waiting_at(self, group: GroupCaller, quiet_until: float = -inf) -> Iterator[trio.CancelScope]:
+        """For a block that makes one attempt. It is cancelled if another peer leads, or if the group is silent. Nobody
+        asks for its sake before `quiet_until`."""
         if group not in self._waiting:
             self._waiting[group] = {}
             group.rpc.start_soon(partial(self._look, group))
         waiting = self._waiting[group]
         with trio.CancelScope() as scope:
-            waiting[scope] = group.likely_leader
+            waiting[scope] = group.likely_leader, quiet_until
             try:
                 yield scope
             finally:
@@ -437,12 +439,15 @@ class Lookouts:
         try:
             await trio.sleep(LOOK_S)
             while waiting:
+                if all(trio.current_time() < quiet_until for _, quiet_until in waiting.values()):
+                    await trio.sleep(LOOK_S)
+                    continue
                 try:
                     await group.call(Method.TTL, [b""], deadline_s=SILENT_S)  # only a leader replies, with a few bytes
                     leader = group.likely_leader
                 except Exception:  # noqa: BLE001  # tidy: the next request of each watch meets it, too
                     leader = None
-                for scope, peer in list(waiting.items()):
+                for scope, (peer, _) in list(waiting.items()):
                     if peer != leader:
                         scope.cancel()
                 await trio.sleep(LOOK_S)

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from shardkv.codes import Code, bad_request, error
 from shardkv.config import shard_of
 from shardkv.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
-from shardkv.machine import reasons, versioned
+from shardkv.machine import expiry, reasons, versioned
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
@@ -63,9 +63,6 @@ from shardkv.store.records import u16
 
 Control = Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke
 """The commands that move shards."""
-
-EXPIRE_ROWS = 256
-"""The most rows that one EXPIRE removes. That takes a few milliseconds."""
 
 EXPIRE_EVERY_MS = 50
 """The shortest time between two EXPIREs, unless rows are left to remove. One EXPIRE looks at every shard."""
@@ -147,6 +144,9 @@ class VersionedMachine:
         """The time of the next alarm, in the state `_alarm_view`."""
         self._alarm_view: ReadTxn | None = None
         self._expire_after_ms = 0
+        self._starts: tuple[ReadTxn | None, expiry.Starts] = None, {}
+        """With the view for which they are valid."""
+        self._debt = expiry.Debt()
         self._recent: dict[int, RecentKeys] = {}
         self.watchers: Watchers | ChangesElsewhere | None = None
         """The server's requests that wait for a change."""
@@ -233,6 +233,9 @@ class VersionedMachine:
             reply.append(tick)
         if type(found) is not Transact:
             return dumps_numbers(reply)
+        if contents.expiring:
+            self._debt.add(contents.expiring, at.position.term)
+            contents.expiring = 0
         return dumps(reasons.in_words(reply) if at.level < features.NUMBERED_REASONS else reply)
 
     def _apply_other(self, txn: WriteTxn, command: bytes, found: Command | CodecError, at: AppliedAt) -> bytes:
@@ -263,11 +266,12 @@ class VersionedMachine:
             return dumps([int(Code.OK)])
         self._alarm_view = None
         if isinstance(found, Expire):
-            more = self._expire(txn, at.time_ms)
+            more = self._debt.has_backlog = self._expire(txn, at)
             self._expire_after_ms = 0 if more else at.time_ms + EXPIRE_EVERY_MS
             if more:
                 self._alarm_view, self._next_expiry_ms = txn, 0
             return dumps([int(Code.OK), more])
+        self._starts = None, {}
         reply = self.control(txn, found, at.time_ms)
         if self.watchers is not None:
             self.watchers.look_again(found.shard)
@@ -307,35 +311,48 @@ class VersionedMachine:
 
     # --- expiry ------------------------------------------------------------------------------------------------------
 
-    def _expiries(self, txn: ReadTxn) -> list[tuple[int, int]]:
-        """The shards that are served here and have keys that expire, and when the first one does, in the group's time. A key
-        that has expired already counts as 0."""
+    def _expiries(self, txn: ReadTxn) -> list[tuple[int, int, int]]:
+        """The shards that are served here and have keys that expire. Each comes with two times of the group: when it needs
+        an EXPIRE (0 if a key has expired already), and when its first key expires."""
         served = []
-        for scope, first in versioned.first_expiries(txn):
+        view, starts = self._starts
+        for scope, first in expiry.first_expiries(txn, starts if view is txn else {}):
             shard = int.from_bytes(scope[:2], "big")
             _, record, present = self._place(txn, shard)
             if present == scope and record.state is _SERVING:
-                served.append((shard, 0 if first <= record.time_ms else first - record.ahead_ms))
+                first_ms = first - record.ahead_ms
+                served.append((shard, 0 if first <= record.time_ms else first_ms, first_ms))
         return served
 
-    def _expire(self, txn: WriteTxn, now_ms: int) -> bool:
+    def _expire(self, txn: WriteTxn, at: AppliedAt) -> bool:
         """Let keys expire whose time has come. In all shards at once, but only a limited number of rows is removed.
         True if more are left."""
-        left, more = EXPIRE_ROWS, False
-        for shard, first in self._expiries(txn):
-            if first <= now_ms:
+        if self._starts[0] is not txn:
+            self._starts = txn, {}
+        due: list[tuple[int, int, int, versioned.Contents]] = []
+        for shard, due_ms, first_ms in self._expiries(txn):
+            if due_ms <= at.time_ms:
                 contents = self._begin(txn, shard)
                 assert isinstance(contents, versioned.Contents)
-                removed, rest = versioned.expire(txn, contents, now_ms + contents.ahead_ms, left)
-                left, more = left - removed, more or rest
-                self._tell(shard, contents, removed)
+                contents.time_ms = max(contents.time_ms, at.time_ms + contents.ahead_ms)
+                due.append((first_ms, shard, contents.changes, contents))
+        # The oldest first, because there may be more shards than one EXPIRE reaches.
+        rounds = [sorted(due)] if at.level >= features.FAIR_EXPIRY else [[one] for one in due]
+        left, more, starts = expiry.EXPIRE_ROWS, False, self._starts[1]
+        for together in rounds:
+            removed, rest = expiry.remove_expired(txn, [one[3] for one in together], left, starts)
+            left, more = left - removed, more or rest
+        for _, shard, before, changed in due:
+            self._tell(shard, changed, changed.changes - before)
+        if not more and len(starts) > expiry.STARTS_MAX:
+            starts.clear()
         return more
 
     def alarm(self, txn: ReadTxn) -> Alarm | None:
         """When the next key expires, or earlier."""
         if self._alarm_view is not txn:
             self._alarm_view = txn
-            self._next_expiry_ms = min((first for _, first in self._expiries(txn)), default=versioned.NEVER_MS)
+            self._next_expiry_ms = min((due for _, due, _ in self._expiries(txn)), default=versioned.NEVER_MS)
         if self._next_expiry_ms == versioned.NEVER_MS:
             return None
         return Alarm(max(self._next_expiry_ms, self._expire_after_ms), _EXPIRE)

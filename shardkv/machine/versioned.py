@@ -11,7 +11,7 @@ after the freeze counts as a removal with a much greater number (`GroupMachine._
 old copy has a *floor*, above all versions that it has lost. A key whose version is below it goes on from the floor.
 
 **Time.** A key has expired if its time is not after `ShardRecord.time_ms`. Only commands that deal with such keys move
-this time, and they take it from their log entry. So all peers agree, and no key comes back. `expire` removes the rows.
+this time, and they take it from their log entry. So all peers agree, and no key comes back. `expiry` removes the rows.
 A read that finds a key whose time has come, but which has not expired yet, raises `Due`.
 
 Each shard has a hash: the sum of `row_hash` over its rows, modulo 2^128. A change only adds or subtracts the rows
@@ -25,7 +25,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from itertools import islice
 from struct import Struct
 from typing import Any, NamedTuple
 
@@ -77,6 +76,9 @@ SCOPE_BYTES = 10
 
 NEVER_MS = 1 << 62
 """No key expires at this time."""
+
+ROW_WORK_BYTES = 4096
+"""Removing this many bytes counts as much as removing one more row."""
 
 _OK = int(Code.OK)
 _VERSION = Struct(">Q")
@@ -162,6 +164,7 @@ class Contents:
         "_before",
         "ahead_ms",
         "changes",
+        "expiring",
         "floor",
         "hash",
         "next_expiry_ms",
@@ -185,6 +188,8 @@ class Contents:
         self.ahead_ms = record.ahead_ms
         self.next_expiry_ms = NEVER_MS
         """The earliest time at which one of the rows written here expires."""
+        self.expiring = 0
+        """How many rows that expire were added here. See `ROW_WORK_BYTES`. A renewal adds none."""
         self.recent = recent if recent is not None else RecentKeys(self.scope, record.changes)
         self._before = record
 
@@ -232,6 +237,8 @@ class Contents:
         if new[0] & 0x80:
             found = expiry_key(scope, key, new)
             txn.put(EXPIRY, found, b"")
+            before = 1 + len(old) // ROW_WORK_BYTES if old is not None and old[0] & 0x80 else 0
+            self.expiring += max(1 + len(new) // ROW_WORK_BYTES - before, 0)
             self.next_expiry_ms = min(self.next_expiry_ms, int.from_bytes(found[SCOPE_BYTES : SCOPE_BYTES + 8], "big"))
 
     def remove(self, txn: WriteTxn, key: bytes, old: bytes) -> None:
@@ -525,32 +532,6 @@ APPLY: dict[type, Callable[..., list[Any]]] = {Put: put, Delete: delete, Transac
 """The function for each command of clients."""
 
 
-EXPIRE_BYTES = 1 << 20
-"""`expire` removes no further row after this many bytes."""
-
-
-def expire(txn: WriteTxn, contents: Contents, now_ms: int, limit: int) -> tuple[int, bool]:
-    """Let all keys of a shard expire whose time has come, and remove at most `limit` of their rows. Returns how many were
-    removed, and whether more are left."""
-    contents.time_ms = max(contents.time_ms, now_ms)
-    scope = contents.scope
-    due = [found[SCOPE_BYTES + 8 :] for found, _ in islice(_due(txn, contents), limit + 1)]
-    size = 0
-    for removed, key in enumerate(due):
-        if removed == limit or size > EXPIRE_BYTES:
-            return removed, True
-        payload = txn.get(ROWS, scope + key)
-        if payload is None:
-            raise CorruptRecord(EXPIRY, scope + key, "a time without a row")
-        size += len(payload)
-        contents.remove(txn, key, payload)
-    return len(due), False
-
-
-def _due(txn: ReadTxn, contents: Contents) -> Iterator[tuple[bytes, bytes]]:
-    return txn.scan(EXPIRY, contents.scope, contents.scope + u64(contents.time_ms + 1))
-
-
 # --- reading ---------------------------------------------------------------------------------------------------------
 
 
@@ -641,12 +622,3 @@ def last_key(txn: ReadTxn, scope: bytes) -> bytes | None:
     """The last key of the scope, None if it has no rows."""
     found = txn.last(ROWS, scope, prefix_stop(scope))
     return None if found is None else found[0][SCOPE_BYTES:]
-
-
-def first_expiries(txn: ReadTxn) -> Iterator[tuple[bytes, int]]:
-    """All scopes that have keys which expire, and when the first one does."""
-    start: bytes | None = b""
-    while start is not None and (found := next(iter(txn.scan(EXPIRY, start)), None)) is not None:
-        scope = found[0][:SCOPE_BYTES]
-        yield scope, int.from_bytes(found[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
-        start = prefix_stop(scope)

@@ -117,11 +117,12 @@ class Watchers:
         """How many requests wait, by token."""
         self._filled = trio.Event()
         self._rung = trio.Event()
+        self._sleep = trio.CancelScope()
 
-    def add(self, watch: Watch, request: Waiting, position: int) -> bool:
-        """Let a request wait that has just read the shard at this position. False if there are too many."""
+    def add(self, watch: Watch, request: Waiting, position: int) -> int:
+        """Let a request wait that has just read the shard at this position. Returns its number; 0 if there are too many."""
         if self._counts.total() + self._counts[request.token] >= WAITING_MAX:
-            return False
+            return 0
         if not watch.exact and len(watch.prefix) > LENGTHS_MAX:
             lengths = self._lengths.get(watch.shard, ())
             if len(lengths) >= LENGTHS_MAX and len(watch.prefix) not in lengths:
@@ -137,7 +138,18 @@ class Watchers:
         self.waiting[watch][self._number] = request
         heappush(self._queue, (request.until, self._number, watch))
         self._filled.set()
-        return True
+        if request.until < self._sleep.deadline:
+            self._sleep.deadline = request.until
+        return self._number
+
+    def remove(self, watch: Watch, number: int) -> Waiting | None:
+        """Take a request out without calling it. None if it does not wait any more."""
+        waiting = self.waiting.get(watch, {}).pop(number, None)
+        if waiting is not None:
+            self._counts[waiting.token] -= 1
+            if not self.waiting[watch]:
+                self._take(watch)
+        return waiting
 
     def changed(self, shard: int, keys: Sequence[bytes], last: int) -> None:
         """Keys have changed, in this order: wake the requests that watch them. `last` is the number of the last change."""
@@ -200,17 +212,14 @@ class Watchers:
             if not self._queue:
                 self._filled = trio.Event()
                 await self._filled.wait()
-            with trio.move_on_at(min(self._queue[0][0], trio.current_time() + 1)):  # one that ends earlier may come
+            with trio.move_on_at(min(self._queue[0][0], trio.current_time() + 1)) as sleep:
+                self._sleep = sleep
                 await self._group.role_change()
             now = trio.current_time() if self._group.is_leader() else float("inf")
             while self._queue and self._queue[0][0] <= now:
                 _, number, watch = heappop(self._queue)
-                waiting = self.waiting.get(watch, {}).pop(number, None)
-                if waiting is not None:
-                    self._counts[waiting.token] -= 1
-                    position = self._told[watch.shard]
-                    if not self.waiting[watch]:
-                        self._take(watch)
+                position = self._told.get(watch.shard, 0)
+                if (waiting := self.remove(watch, number)) is not None:
                     waiting.end(position)
 
 

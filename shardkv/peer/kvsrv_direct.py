@@ -22,13 +22,16 @@ from shardkv.peer.kvsrv import WRITE, KvServer
 from shardkv.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.group_clock import WITH_A_COMMIT
-from shardkv.raftlog.machine import Alarm
+from shardkv.raftlog.machine import Alarm, plain
 from shardkv.raftlog.storage import write_clock
 from shardkv.replies import Versioned
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.turns import IN_C, SharedEngine
 from shardkv.store.writer import CLOSE_S, ThreadWriter
+
+CLOSING_EXPIRES = 32
+"""A folder that has expired rows applies this many EXPIREs when it is closed. It may never be open for long."""
 
 _EXPIRE = encode_command(Expire())
 _version_in = Struct(">Q").unpack_from
@@ -63,6 +66,25 @@ class DirectKvServer(KvServer):
         self._recent = machine._recent[0] = RecentKeys(self._scope, record.changes)
         self.watchers: Watchers | None = None
         """Those of the server. They hear of the commits of other threads."""
+        machine._debt.has_backlog = self._is_due()
+
+    def _is_due(self) -> bool:
+        return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
+
+    def close(self) -> None:
+        """See `KvServer.close`. The EXPIREs that wait are still committed, and some more."""
+        count = CLOSING_EXPIRES + sum(operation.command == _EXPIRE for operation, _ in self._queue)
+        super().close()
+        if self._is_due() and not self.no_space:
+            self._queue.extend([(plain(_EXPIRE), lambda _: None)] * count)
+            self._queue_bytes += count * len(_EXPIRE)
+            self._next()
+
+    async def drain(self) -> None:
+        """After `close`: wait for the commit in progress, and for that of the EXPIREs which follows it."""
+        await self.writer.drain()
+        if self._committing:
+            await self.writer.drain()
 
     def look(self, key: bytes) -> Versioned | Literal[False] | None:
         """The last committed value of a key, None if it is missing. False if the caller must send a request, for example
@@ -107,7 +129,7 @@ class DirectKvServer(KvServer):
         except StoreError:
             return None
         changes = contents.recent.between(record.changes, contents.changes)
-        if changes is None:
+        if changes is None or (contents.expiring and self.machine._debt.has_backlog):  # the server adds EXPIREs
             return None
         try:
             if not self._shared.commit(draft, WRITE, map(self._recent.add, changes)):

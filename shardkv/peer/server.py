@@ -4,6 +4,9 @@ A write is proposed, and answered when it is applied. A read waits until the lea
 and then reads the state. If it finds a key whose time has come, it waits for an EXPIRE and reads again. READ_SHARD and
 STATUS can be answered by any peer. `shardkv.methods` says which call is served how.
 
+While expired rows wait to be removed, writes with a ttl are followed by enough EXPIREs to remove more rows than they added.
+A writer's next request comes after these in the log, so it cannot outrun them.
+
 **The rule**: nothing here blocks or starts a task. Each reply is sent as soon as it is known.
 """
 
@@ -20,10 +23,12 @@ from shardkv.client.rest import REST_BYTES
 from shardkv.codes import Code, error
 from shardkv.failures import Log
 from shardkv.limits import WATCH_S
+from shardkv.machine.expiry import ROWS_PER_EXPIRE
 from shardkv.machine.kv_machine import DUE, VersionedMachine
 from shardkv.machine.watches import Waiting, Watch, Watchers
 from shardkv.methods import METHODS, Methods, Way
 from shardkv.peer.calls import Call, Checker, refuse_unknown
+from shardkv.peer.lock_queues import LockQueues
 from shardkv.protocol import Expire, Method, encode_command
 from shardkv.raftlog.authors import ANYBODY, own
 from shardkv.raftlog.machine import (
@@ -84,6 +89,8 @@ class GroupServer:
         self.extra = extra
         self.watchers = machine.watchers = Watchers(group)
         """The requests that wait for a change. Run `watchers.run` beside the server."""
+        self._locks = LockQueues(group, machine, self.watchers, self.not_leader, log)
+        self._debt = machine._debt
         self._after_expiry: list[tuple[Call, Callable[[Call], None]]] = []
         """The reads that wait for the EXPIRE under way, and how each is made again."""
         self._served = 0
@@ -124,7 +131,10 @@ class GroupServer:
             self._now_ms = self._now_ms or self.group.time_ms()
             self._read(call, self._now_ms)
         elif way is _WATCHES:
-            self._watch(call)
+            if call.method == Method.LOCK_TURN:
+                self._locks.serve(call)
+            else:
+                self._watch(call)
         else:
             self.extra(call)
 
@@ -168,6 +178,16 @@ class GroupServer:
         waiting, self._after_expiry = self._after_expiry, []
         for call, again in waiting:
             call.run(again if isinstance(outcome, Applied) else refuse, call)
+
+    def _pay_debt(self, term: int) -> None:
+        """Propose the EXPIREs that the writes so far call for."""
+
+        def done(outcome: OperationOutcome) -> None:
+            if isinstance(outcome, NotTaken):
+                self._debt.add(ROWS_PER_EXPIRE, term)
+
+        for _ in range(self._debt.take(term)):
+            self.group.submit(_EXPIRE, done)
 
     def _watch(self, call: Call, position: int | None = None, until: float = 0.0, came_ms: int = 0) -> None:
         """Answer a WATCH if a key has changed; otherwise let it wait. `position` is where it has waited already, and
@@ -230,6 +250,8 @@ class GroupServer:
         def reply(outcome: OperationOutcome) -> None:
             REPLY.reach(self.group)
             try:
+                if self._debt.rows >= ROWS_PER_EXPIRE and isinstance(outcome, Applied):
+                    self._pay_debt(outcome.at.term)
                 body = self.encode(outcome)
                 if call.method == _WRITE:
                     if type(body) is bytes and body[1:2] != _ENCODED_WRONG_GROUP:

@@ -115,6 +115,7 @@ TABLES = {
     "servers": Table(
         "shardkv bench kv --against etcd --operations put,get --clients 1,64,512 --rounds 3 --seconds 1 --json", servers
     ),
+    "locks": Table(f"{MEASURE}locks"),
     "recovery": Table("shardkv bench recovery --parts fail-over --trials 12 --json", recovery),
     "pause": Table(f"{MEASURE}pause"),
     "slow-links": Table(f"{MEASURE}slow_links"),

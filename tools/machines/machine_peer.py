@@ -37,6 +37,7 @@ class HostedMachine(VersionedMachine):
     _alarm_checks_time = False
 
     def __init__(self, machine: StateMachine) -> None:
+        super().__init__()
         self.machine = machine = adapted(machine)
         self.tables = machine.tables
         self.settles_late = getattr(machine, "settles_late", False)  # a machine need not be a subclass

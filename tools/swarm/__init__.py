@@ -16,6 +16,7 @@ A seed decides everything: the shape of the cluster, its load, and which faults 
     lost_leader a group of its own, at the end: connections to its leader break, and then the leader is lost
     operations  the very last one, on a `site` of real peers: procedures meet each other, beside `programs`
     half_working more such groups: links are narrow or silent, a state/ is slow, or a peer is short of space
+    everyday    a small cluster of its own: many keys expire, or many clients wait for a lock
     bad_moments a small cluster of its own: a cancel, a late controller or a snapshot comes at the worst moment
     backups     an operator makes backups during the faults, and restores one at the end
     twins       an empty group with the number of a living one

@@ -15,6 +15,7 @@ from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.swarm import (
     bad_moments,
     downtime,
+    everyday,
     half_working,
     lost_leader,
     members,
@@ -138,6 +139,13 @@ def _bad_moment(calm: Calm) -> Steps:
         calm.nemesis.happened(what)
 
 
+def _everyday(calm: Calm) -> Steps:
+    world, hosts = calm.nemesis.world, calm.nemesis.cluster._hosts
+    for what in everyday.loads_of(calm.nemesis.shape):
+        yield f"a group keeps up when {what}", partial(_alone, world, partial(everyday.play_load, world, what, hosts))
+        calm.nemesis.happened(what)
+
+
 PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _drill,
     _downtime,
@@ -148,6 +156,7 @@ PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _lost_leader,
     _half_working,
     _bad_moment,
+    _everyday,
 )
 """In this order."""
 

@@ -10,8 +10,9 @@ from shardkv.codes import Code
 from shardkv.config import shard_of
 from shardkv.limits import MAX_STEPS, MAX_VALUE_BYTES
 from shardkv.machine import versioned
+from shardkv.machine.expiry import EXPIRE_ROWS
 from shardkv.machine.group_machine import GroupMachine
-from shardkv.machine.kv_machine import EXPIRE_EVERY_MS, EXPIRE_ROWS, KvMachine
+from shardkv.machine.kv_machine import EXPIRE_EVERY_MS, KvMachine
 from shardkv.protocol import (
     KEEP_TTL,
     AddStep,

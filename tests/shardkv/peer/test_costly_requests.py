@@ -258,7 +258,7 @@ def test_one_token_cannot_take_all_places_for_watches() -> None:
     async def body(world: SimWorld) -> None:
         watchers, watch = Watchers((await leading(world, NodeLimits())).node), Watch(0, b"k", exact=True)
         greedy = Waiting(b"greedy", 99.0, lambda _: None, lambda _: None)
-        assert sum(watchers.add(watch, greedy, 0) for _ in range(WAITING_MAX)) == WAITING_MAX // 2
+        assert sum(bool(watchers.add(watch, greedy, 0)) for _ in range(WAITING_MAX)) == WAITING_MAX // 2
         assert watchers.add(watch, greedy._replace(token=b"modest"), 0)
         watchers.changed(0, [b"k"], 1)
         assert watchers.add(watch, greedy, 1)

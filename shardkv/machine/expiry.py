@@ -1,0 +1,100 @@
+"""Which rows an EXPIRE removes, and how many EXPIREs the leader must propose to keep up with writers.
+
+**The rule**: `Starts` and `Debt` are not replicated state. Neither changes what an entry does.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+
+from shardkv.machine.versioned import EXPIRY, ROW_WORK_BYTES, ROWS, SCOPE_BYTES, Contents
+from shardkv.store.engine import CorruptRecord, ReadTxn, WriteTxn
+from shardkv.store.records import prefix_stop, u64
+
+EXPIRE_ROWS = 256
+"""The most rows that one EXPIRE removes. That takes a few milliseconds."""
+
+EXPIRE_BYTES = EXPIRE_ROWS * ROW_WORK_BYTES
+"""`remove_expired` removes no further row after this many bytes."""
+
+ROWS_PER_EXPIRE = EXPIRE_ROWS * 3 // 4
+"""While there is a backlog, the leader proposes one EXPIRE for this many new rows that expire. So the backlog shrinks."""
+
+STARTS_MAX = 256
+"""Each start costs a lookup in every EXPIRE. If there are more, they are dropped once the backlog is gone."""
+
+Starts = dict[bytes, bytes]
+"""By scope: a key of the table `expiry` below which the scope has no rows. A scan from the beginning would step over every
+removal that is not flushed yet. A start stays valid because no write sets an expiry before its shard's time."""
+
+
+class Debt:
+    """Counts the rows with a ttl that clients write while expired rows wait to be removed."""
+
+    def __init__(self) -> None:
+        self.has_backlog = False
+        """The last EXPIRE left expired rows behind."""
+        self.rows = 0
+        self._term = 0
+
+    def add(self, rows: int, term: int) -> None:
+        """An entry of this term has written rows that expire. A new leader does not pay for its predecessor's entries."""
+        if term != self._term:
+            self.rows, self._term = 0, term
+        if self.has_backlog:
+            self.rows += rows
+
+    def take(self, term: int) -> int:
+        """How many EXPIREs the leader of this term must propose now."""
+        count, self.rows = divmod(self.rows, ROWS_PER_EXPIRE)
+        return count if term == self._term else 0
+
+
+def first_expiries(txn: ReadTxn, starts: Starts) -> Iterator[tuple[bytes, int]]:
+    """All scopes that have keys which expire, in order, and when the first one does."""
+    start = b""
+    for scope in sorted(starts):
+        yield from _first_between(txn, start, scope)
+        start = starts[scope]
+    yield from _first_between(txn, start, None)
+
+
+def _first_between(txn: ReadTxn, start: bytes | None, stop: bytes | None) -> Iterator[tuple[bytes, int]]:
+    while start is not None and (found := next(iter(txn.scan(EXPIRY, start, stop)), None)) is not None:
+        scope = found[0][:SCOPE_BYTES]
+        yield scope, int.from_bytes(found[0][SCOPE_BYTES : SCOPE_BYTES + 8], "big")
+        start = prefix_stop(scope)
+
+
+def remove_expired(txn: WriteTxn, shards: list[Contents], limit: int, starts: Starts) -> tuple[int, bool]:
+    """Remove at most `limit` rows that have expired by their shard's time, one from each shard in turn. Returns how many were
+    removed, and whether more are left."""
+    due = list(islice(_in_turn(txn, shards, starts), limit + 1))
+    size = 0
+    for removed, (contents, name) in enumerate(due):
+        if removed == limit or size > EXPIRE_BYTES:
+            return removed, True
+        scope, key = contents.scope, name[SCOPE_BYTES + 8 :]
+        payload = txn.get(ROWS, scope + key)
+        if payload is None:
+            raise CorruptRecord(EXPIRY, scope + key, "a time without a row")
+        size += len(payload)
+        contents.remove(txn, key, payload)
+        starts[scope] = min(name, scope + u64(contents.time_ms))  # a ttl of 0 may still add rows at that time
+    return len(due), False
+
+
+def _in_turn(txn: ReadTxn, shards: list[Contents], starts: Starts) -> Iterator[tuple[Contents, bytes]]:
+    scans = deque((contents, _expired(txn, contents, starts)) for contents in shards)
+    while scans:
+        contents, scan = scans.popleft()
+        if (found := next(scan, None)) is not None:
+            yield contents, found[0]
+            scans.append((contents, scan))
+
+
+def _expired(txn: ReadTxn, contents: Contents, starts: Starts) -> Iterator[tuple[bytes, bytes]]:
+    scope = contents.scope
+    yield from txn.scan(EXPIRY, starts.get(scope, scope), scope + u64(contents.time_ms + 1))

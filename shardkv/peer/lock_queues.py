@@ -1,0 +1,229 @@
+"""The queues of clients that wait for locks, in the leader's memory (the method LOCK_TURN).
+
+When a lock's key is missing or has expired, the first waiter gets an *offer*: it is told to write the key now. If it has not
+done so after `PATIENCE_S`, all other waiters are told to ask again. After another `PATIENCE_S` the offer goes to the first
+one that did. So any number of dead or paused waiters cost that time only once.
+
+**The rule**: a queue only says whose turn it is to try. The key alone grants the lock. So a queue may be lost at any time,
+and it reads this peer's state without confirming that the peer still leads.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Any
+
+import trio
+
+from shardkv.codes import Code, error
+from shardkv.config import shard_of
+from shardkv.failures import Log, contain
+from shardkv.limits import LOCK_WAIT_S
+from shardkv.machine import versioned
+from shardkv.machine.kv_machine import VersionedMachine, wrong_group
+from shardkv.machine.shards import State, scope_of
+from shardkv.machine.watches import WAITING_MAX, Waiting, Watch, Watchers
+from shardkv.peer.calls import Call
+from shardkv.protocol import Turn
+from shardkv.raftlog.group_clock import DRIFT
+from shardkv.raftlog.machine import ReplicatedStateMachine
+
+PATIENCE_S = 0.9
+"""A waiter that has not asked again this long after a reply is passed over."""
+FORGET_S = 5.0
+"""After this time it also loses its place."""
+SWEEP_S = 2.0
+"""How often a queue looks for such waiters, and for requests that have waited long enough."""
+FINISHED_MAX = 1024
+"""So many waiters that took their lock or left are remembered, so that a late copy of a request does not queue them again."""
+
+_OK = int(Code.OK)
+_FULL = error(Code.REFUSED, "too many requests wait at this peer")
+
+
+@dataclass(slots=True)
+class _Waiter:
+    value: bytes
+    """What it will write into the key."""
+    number: int
+    token: bytes
+    since: float = 0.0
+    """When its open request came, or when its last one was answered."""
+    call: Call | None = None
+
+    def is_present(self, now: float) -> bool:
+        return now < self.since + PATIENCE_S if self.call is None else not self.call.request.gone
+
+    def reply(self, body: list[Any], now: float) -> None:
+        if (call := self.call) is not None:
+            self.call, self.since = None, now - PATIENCE_S if call.request.gone else now
+            call.run(call.reply, body)
+
+
+@dataclass(slots=True)
+class _Queue:
+    watch: Watch
+    sweep_at: float
+    waiters: OrderedDict[bytes, _Waiter] = field(default_factory=OrderedDict)
+    arrivals: int = 0
+    offered: _Waiter | None = None
+    offer_until: float = inf
+    has_polled: bool = False
+    """The other waiters were told to ask again during this offer."""
+    watching: int = 0
+    """Its number at the `Watchers`, which wake it at a change of the key, at its next timeout, and at an election."""
+
+    def answer(self, waiter: _Waiter, now: float) -> None:
+        """Tell a waiter about how many are before it, with the holder. 0 is the offer."""
+        place = min(waiter.number - next(iter(self.waiters.values())).number + 1, len(self.waiters))
+        waiter.reply([_OK, 0 if waiter is self.offered else place], now)
+
+
+class LockQueues:
+    """The queues of one peer. A lock has one only while somebody waits. `not_leader` makes the reply of a follower."""
+
+    def __init__(
+        self,
+        group: ReplicatedStateMachine,
+        machine: VersionedMachine,
+        watchers: Watchers,
+        not_leader: Callable[[int | None], list[Any]],
+        log: Log | None,
+    ) -> None:
+        self._group = group
+        self._machine = machine
+        self._watchers = watchers
+        self._not_leader = not_leader
+        self._log = log
+        self._queues: dict[bytes, _Queue] = {}
+        self._counts: Counter[bytes] = Counter()
+        """How many waiters each token has."""
+        self._finished: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
+
+    def serve(self, call: Call) -> None:
+        """Answer a LOCK_TURN, or let it wait."""
+        key, value, what = call.args
+        if not self._group.is_leader():
+            call.reply(self._not_leader(self._group.leader()))
+        elif not self._machine.shard_count(self._group.view):
+            call.reply(error(Code.BAD_REQUEST, "this state machine has no keys"))
+        elif what == Turn.LEAVE:
+            self._finish(key, value)
+            if key in self._queues:
+                self._advance(self._queues[key])
+            call.reply([_OK, 0])
+        elif (key, value) in self._finished:
+            call.reply(error(Code.REFUSED, "this waiter has left the queue"))
+        elif not self._has_room(key, value, call.request.token):
+            call.reply(_FULL)
+        else:
+            self._join(call, key, value, waits=what == Turn.WAIT)
+
+    def _has_room(self, key: bytes, value: bytes, token: bytes) -> bool:
+        """As with watches, a token gets half of the places that others leave."""
+        has_place = key in self._queues and value in self._queues[key].waiters
+        return has_place or self._counts.total() + self._counts[token] < WAITING_MAX
+
+    def _join(self, call: Call, key: bytes, value: bytes, *, waits: bool) -> None:
+        now = trio.current_time()
+        if (queue := self._queues.get(key)) is None:
+            shard = shard_of(key, self._machine.shard_count(self._group.view))
+            queue = self._queues[key] = _Queue(Watch(shard, key, exact=True), now + SWEEP_S)
+        if (waiter := queue.waiters.get(value)) is None:
+            queue.arrivals += 1
+            waiter = queue.waiters[value] = _Waiter(value, queue.arrivals, call.request.token)
+            self._counts[waiter.token] += 1
+        queue.answer(waiter, now)  # its earlier request, if that is still open
+        waiter.call, waiter.since = call, now
+        self._advance(queue)
+        if waiter.call is not None:
+            if waits:
+                call.rest(resting=True)
+            else:
+                queue.answer(waiter, now)
+
+    def _advance(self, queue: _Queue, _position: int = 0) -> None:
+        """Do what the key and the time demand. If the queue cannot go on, all its waiters are told why."""
+        key = queue.watch.prefix
+        if self._queues.get(key) is not queue:
+            return
+        self._watchers.remove(queue.watch, queue.watching)
+        try:
+            refusal = self._follow_key(queue) if self._group.is_leader() else self._not_leader(self._group.leader())
+        except Exception as problem:  # noqa: BLE001  # tidy: `contain` raises those that must end the peer
+            refusal = error(Code.REFUSED, contain(problem, "the queue of a lock", self._log))
+        if refusal is not None:
+            for waiter in list(queue.waiters.values()):
+                self._remove(queue, waiter, refusal)
+        if not queue.waiters:
+            del self._queues[key]
+
+    def _follow_key(self, queue: _Queue) -> list[Any] | None:
+        shard, key, _ = queue.watch
+        view, now = self._group.view, trio.current_time()
+        record = self._machine.record(view, shard)
+        if record.state is not State.SERVING:
+            return wrong_group(record)
+        time_ms = max(record.time_ms, self._group.time_ms() + record.ahead_ms)
+        row = versioned.live_row(view, scope_of(shard, record), key, time_ms)
+        if now >= queue.sweep_at:
+            self._sweep(queue, now)
+        if row is None:
+            until = self._offer(queue, now)
+        else:
+            queue.offered = None
+            if row.value in queue.waiters:
+                self._finish(key, row.value)
+            # A timer, because the row may be removed long after it has expired.
+            until = now + (row.expires_ms - time_ms) / 1000 / (1 + DRIFT) + 0.01 if row.expires_ms else inf
+        if not queue.waiters:
+            return None
+        again, token = partial(self._advance, queue), next(iter(queue.waiters.values())).token
+        waiting = Waiting(token, min(until, queue.sweep_at), again, again)
+        queue.watching = self._watchers.add(queue.watch, waiting, record.changes)
+        return None if queue.watching else _FULL
+
+    def _offer(self, queue: _Queue, now: float) -> float:
+        """The lock is free. Returns when to look again."""
+        if queue.offered is not None and now >= queue.offer_until:
+            if queue.has_polled:
+                self._remove(queue, queue.offered, [_OK, len(queue.waiters)])
+            else:
+                queue.has_polled, queue.offer_until = True, now + PATIENCE_S
+                for waiter in queue.waiters.values():
+                    queue.answer(waiter, now)
+        if queue.offered is None:
+            queue.offered = next((waiter for waiter in queue.waiters.values() if waiter.is_present(now)), None)
+            queue.has_polled, queue.offer_until = False, now + PATIENCE_S
+        if queue.offered is None:
+            return inf
+        queue.answer(queue.offered, now)
+        return queue.offer_until
+
+    def _sweep(self, queue: _Queue, now: float) -> None:
+        queue.sweep_at = now + SWEEP_S
+        for waiter in list(queue.waiters.values()):
+            if waiter.call is None:
+                if now >= waiter.since + FORGET_S:
+                    self._remove(queue, waiter, [])
+            elif queue.sweep_at >= waiter.since + LOCK_WAIT_S:
+                queue.answer(waiter, now)
+
+    def _finish(self, key: bytes, value: bytes) -> None:
+        self._finished[key, value] = None
+        if len(self._finished) > FINISHED_MAX:
+            self._finished.popitem(last=False)
+        if (queue := self._queues.get(key)) is not None and value in queue.waiters:
+            self._remove(queue, queue.waiters[value], [_OK, 0])
+
+    def _remove(self, queue: _Queue, waiter: _Waiter, reply: list[Any]) -> None:
+        """`reply` is for its open request, if it has one."""
+        del queue.waiters[waiter.value]
+        self._counts[waiter.token] -= 1
+        if queue.offered is waiter:
+            queue.offered = None
+        waiter.reply(reply, trio.current_time())
