@@ -49,6 +49,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Each worker of pytest-xdist gets ports of its own: that of a peer which is down looks free to the others."""
     if worker := getattr(config, "workerinput", None):
         os.environ[PORTS_VARIABLE] = f"{worker['workerid'].removeprefix('gw')}/{worker['workercount']}"
+    config.pluginmanager.import_plugin("tests.support.file_times")
+    gc.set_threshold(10_000)  # with Python's 700, a twentieth of the CPU time goes into looking for cycles
     if config.getoption("--no-skips"):
         config.pluginmanager.register(NoSkips())
         config.pluginmanager.register(FailuresAtOnce(config))
@@ -78,17 +80,28 @@ VIRTUAL = (
         "tests/tools/swarm/",
     ),
     *(f"tests/tools/simnet/test_{name}.py" for name in ("known_bugs", "mistakes", "slow_links")),
+    *(
+        f"tests/raftlog/test_{name}.py"
+        for name in ("core_random", "healing_groups", "limited_peers", "repeats", "snapshots")
+    ),
 )
 """Tests that wait only in virtual time, unless they are marked `process` or `system`."""
+
+SLOW_FIXTURES = {"installed", "used_disks"}
+"""Each takes about ten seconds to build, so the tests that use one are `slow`."""
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests with real processes share one worker of `--dist loadgroup`, so that one cluster at a time asks for the
-    processor. Nobody can replace the methods of compiled classes."""
+    processor. So do the quick tests of each file, which then build its fixtures only once.
+    Nobody can replace the methods of compiled classes."""
     seen = set()
     for item in items:
-        if "used_disks" in getattr(item, "fixturenames", ()):
+        fixtures = getattr(item, "fixturenames", ())
+        if SLOW_FIXTURES.intersection(fixtures):
+            item.add_marker(pytest.mark.slow)
+        if "used_disks" in fixtures:
             item.add_marker(pytest.mark.process)
         if item.nodeid.startswith(VIRTUAL) and not any(map(item.get_closest_marker, ("process", "system"))):
             item.add_marker(pytest.mark.virtual)
@@ -105,6 +118,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for item in items:
             if item.get_closest_marker("process"):
                 item.add_marker(pytest.mark.xdist_group("process"))
+            elif not any(map(item.get_closest_marker, ("slow", "system", "scenario", "long"))):
+                item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
 class FailuresAtOnce:
@@ -134,6 +149,7 @@ def pytest_runtest_protocol() -> Iterator[None]:
     """A simulated world is a cycle of objects. Python looks for cycles when there are many new objects, however large they
     are: tests with large values would leave more than a gigabyte."""
     done = yield
+    gc.collect(0)  # cheap; an unclosed file is then reported close to its test
     if _pages() > _kept[0] + GARBAGE_PAGES:
         gc.collect()
         _kept[0] = _pages()

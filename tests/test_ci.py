@@ -106,11 +106,12 @@ def test_a_skip_can_be_made_a_failure(tmp_path: Path) -> None:
         "@pytest.mark.skipif(True, reason='no etcd')\ndef test_is_marked(): pass\n"
         "@pytest.mark.xfail\ndef test_is_known_to_fail(): assert False\n"
     )
-    words = ["-m", "pytest", "-p", "tests.conftest", "--no-skips", "--continue-on-collection-errors"]
+    words = ["-m", "pytest", "-p", "tests.conftest", "--no-skips", "--continue-on-collection-errors", "--durations=1"]
     env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run([sys.executable, *words], cwd=tmp_path, env=env, capture_output=True, text=True)
     assert "1 failed, 1 xfailed, 2 errors" in done.stdout, done.stdout + done.stderr
     assert all(reason in done.stdout for reason in ("no_such_package", "no strace", "no etcd"))
+    assert re.search(r"slowest files =+\n[\d.]+s test_functions.py\n", done.stdout)
 
 
 @pytest.mark.parametrize(("worker", "third"), [(0, 0), (2, 2), (4, 1)])  # 4 took the place of one that crashed

@@ -60,7 +60,6 @@ def name_of(rule: Rule) -> str:
     return rule.__name__
 
 
-@pytest.mark.xdist_group("checkout")  # it takes seconds to parse, and 200 MB
 @pytest.mark.parametrize("rule", RULES, ids=name_of)
 def test_the_checkout_keeps(rule: Rule, checkout: Tree) -> None:
     if wrong := rule(checkout):

@@ -53,7 +53,6 @@ def test_expired_and_deleted_keys_are_gone_and_all_others_are_stored(used_disks:
     assert {key.decode() for operation in operations for key in operation.keys} >= {EXPIRED[-1], DELETED[-1]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("copy", ["first", "second"])
 async def test_a_copy_runs_and_has_nothing_of_another_copy(used_cluster: UsedCluster, copy: str) -> None:
     async with shardkv.connect(list(used_cluster.local.addresses(0).values())) as kv:

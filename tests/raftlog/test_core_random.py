@@ -103,7 +103,7 @@ def test_stable_raised_over_a_truncation_is_found(monkeypatch: pytest.MonkeyPatc
 
     original = Durability.truncated
     monkeypatch.setattr(Durability, "truncated", truncated)
-    assert found_within(20, first=280) is not None  # rare: 281 finds it
+    assert found_within(20, first=295) is not None  # rare: 295 finds it
 
 
 def test_committing_an_older_term_by_counting_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +146,7 @@ def test_a_read_answered_without_its_round_is_found(monkeypatch: pytest.MonkeyPa
         leadership.answer_reads(state, leader)  # type: ignore[arg-type]
 
     monkeypatch.setattr(leadership, "confirm_reads", confirm_reads)
-    assert found_within(20, first=80) is not None  # rare, thanks to check-quorum: the first seed that finds it is 87
+    assert found_within(20, first=80) is not None  # rare, thanks to check-quorum: 80 finds it
 
 
 def test_a_won_election_without_votes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -117,7 +117,7 @@ def test_the_wheel_has_all_files_of_the_package_and_no_tests(installed: Install)
     assert {path for path in found if "__pycache__" not in path} == ours
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["pytest"], ["python", "-m", "pytest"]], ids=" ".join)
 def test_a_project_may_have_modules_of_the_same_names(installed: Install, tmp_path: Path, command: list[str]) -> None:
     lay_out(tmp_path, NEIGHBOUR)

@@ -196,14 +196,13 @@ def test_a_scan_goes_on_behind_a_longest_key() -> None:
     play(body)
 
 
-@pytest.mark.parametrize(
-    "bounds",
-    [{"prefix": "a", "start": "b"}, {"prefix": "a", "stop": "b"}, {"limit": -1}, {"limit": 1.5}, {"prefix": 7}],
-)
-def test_a_scan_that_makes_no_sense_is_refused_at_the_call(bounds: dict[str, Any]) -> None:
+def test_a_scan_that_makes_no_sense_is_refused_at_the_call() -> None:
+    wrong = [{"prefix": "a", "start": "b"}, {"prefix": "a", "stop": "b"}, {"limit": -1}, {"limit": 1.5}, {"prefix": 7}]
+
     async def body(cluster: SimCluster, kv: Client) -> None:
-        with pytest.raises(TypeError):
-            kv.scan(**bounds)
+        for bounds in wrong:
+            with pytest.raises(TypeError):
+                kv.scan(**bounds)
 
     play(body)
 
