@@ -187,6 +187,7 @@ def sections() -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("story", [text for _, text in sections()], ids=[name for name, _ in sections()])
 def test_a_story_is_true(story: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)

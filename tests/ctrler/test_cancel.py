@@ -19,6 +19,7 @@ from tests.support.reconfiguration import outcome_of, serves_all, serving, stops
 REQUEST = b"join-2"
 
 
+@pytest.mark.slow
 def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         stops_at(monkeypatch, "copy", cluster.group(2).crash)
@@ -45,6 +46,7 @@ def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: p
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -94,6 +96,7 @@ def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypa
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_a_change_that_needs_an_operator_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         stops_at(monkeypatch, "install", cluster.group(2).crash)
@@ -108,6 +111,7 @@ def test_a_change_that_needs_an_operator_says_so(monkeypatch: pytest.MonkeyPatch
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_are_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -125,7 +129,7 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
     with_two_groups(body)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_cancel_does_not_wait_for_a_dead_group_that_keeps_its_shards(
     frozen: bool, monkeypatch: pytest.MonkeyPatch
@@ -158,6 +162,7 @@ def test_a_group_whose_addresses_are_anothers_does_not_join() -> None:
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_a_change_finds_a_group_that_has_moved() -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         async with trio.open_nursery() as nursery:
@@ -169,6 +174,7 @@ def test_a_change_finds_a_group_that_has_moved() -> None:
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_what_the_target_may_serve_goes_back_only_if_the_loss_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     """The group dies after its first install. Nobody but an operator can tell that it does not come back."""
 
@@ -222,6 +228,7 @@ def test_a_cancel_at_any_moment_leaves_each_shard_with_one_group(seed: int) -> N
     with_two_groups(body, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_group_that_is_switched_off_holds_up_no_deletes_elsewhere() -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
         await controller.join({2: cluster._servers(2), 3: cluster._servers(3)})
@@ -244,6 +251,7 @@ def test_a_group_that_is_switched_off_holds_up_no_deletes_elsewhere() -> None:
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_a_shard_that_is_refused_again_and_again_is_copied_after_longer_and_longer_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -26,6 +26,7 @@ async def started(world, *gids, shards=SHARDS):
     return cluster, cluster._controller().controller
 
 
+@pytest.mark.slow
 def test_a_lost_group_is_waited_for_once_and_a_living_one_keeps_its_shards(monkeypatch):
     async def body(world):
         cluster, controller = await started(world, 1, 2)
@@ -63,6 +64,7 @@ def test_a_group_with_too_few_shards_does_not_block_the_cancel():
     simulate(body, limit_s=200)
 
 
+@pytest.mark.slow
 def test_a_group_that_serves_an_old_copy_does_not_block_the_cancel():
     async def body(world):
         cluster, controller = await started(world, 1, 2)

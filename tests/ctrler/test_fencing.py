@@ -80,6 +80,7 @@ def test_a_slow_new_controller_is_waited_for():
     after_the_return(body)
 
 
+@pytest.mark.slow
 def test_one_new_controller_without_a_leader_outweighs_the_old_ones():
     async def body(old, new):
         leader = await new.store.wait_leader()

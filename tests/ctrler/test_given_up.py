@@ -57,6 +57,7 @@ async def dies_at(controller: Controller, key: str, post: ShardConfig) -> None:
     assert scope.cancelled_caught
 
 
+@pytest.mark.slow
 def test_a_key_that_came_after_the_look_is_kept_and_so_is_the_group() -> None:
     async def body(cluster: SimCluster, controller: Controller, empty: ShardConfig) -> None:
         await cluster.client().put(KEYS[0], b"v")  # the look that `leave` takes was before this

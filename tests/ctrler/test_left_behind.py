@@ -24,6 +24,7 @@ async def cancelled(controller: Controller, change: Awaitable[int], how: Cancel 
     assert told == [f"change {num} was cancelled"]
 
 
+@pytest.mark.slow
 def test_a_group_that_was_given_up_forgets_its_shard_though_another_try_was_cancelled_since(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -43,6 +44,7 @@ def test_a_group_that_was_given_up_forgets_its_shard_though_another_try_was_canc
     with_two_groups(body)
 
 
+@pytest.mark.slow
 def test_a_shard_that_is_to_be_kept_is_kept_though_older_deletes_are_left_there(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

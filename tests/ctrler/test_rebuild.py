@@ -188,6 +188,7 @@ def test_a_silent_group_stops_the_rebuild_and_a_lost_one_keeps_its_shards():
     with_keys(body)
 
 
+@pytest.mark.slow
 def test_old_controllers_with_higher_numbers_move_nothing():
     async def body(old):
         new = with_new_controllers(old)

@@ -143,6 +143,7 @@ def test_each_shard_comes_from_its_last_copy(newer, tmp_path):
     with_keys(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("rebuilt", [False, True])
 @pytest.mark.parametrize(
     ("lost", "gid", "state"), [(2, 1, State.FROZEN), (2, 2, State.SERVING), (1, 1, State.FROZEN), (1, 2, State.SERVING)]
@@ -168,6 +169,7 @@ def test_a_group_is_lost_in_the_middle_of_a_move(lost, gid, state, rebuilt):
     with_keys(body)
 
 
+@pytest.mark.slow
 def test_all_groups_and_the_controllers_are_lost():
     async def body(old, stack):
         control = old.controller_client()

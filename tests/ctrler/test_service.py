@@ -67,6 +67,7 @@ def test_a_waiting_request_is_dropped_or_cancelled_and_can_be_asked_about() -> N
     simulate(body, limit_s=200.0)
 
 
+@pytest.mark.slow
 def test_a_change_that_waits_may_be_asked_for_again_while_too_many_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is not refused, for it will be made."""
     monkeypatch.setattr("shardkv.ctrler.service.QUEUE_MAX", 1)

@@ -47,6 +47,7 @@ def play(seed: int, seconds: float = 5.0, config: RaftConfig | None = None) -> W
     return world
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("seed", range(24))
 def test_nothing_breaks_under_random_faults(seed: int) -> None:
     world = play(seed, config=OFTEN_IDLE if seed % 3 == 2 else None)
@@ -106,6 +107,7 @@ def test_stable_raised_over_a_truncation_is_found(monkeypatch: pytest.MonkeyPatc
     assert found_within(20, first=295) is not None  # rare: 295 finds it
 
 
+@pytest.mark.slow
 def test_committing_an_older_term_by_counting_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def maybe_commit(state: CoreState, leader: object) -> None:
         progress = leader.progress  # type: ignore[attr-defined]
@@ -132,6 +134,7 @@ def test_truncating_without_a_conflict_is_found(monkeypatch: pytest.MonkeyPatch)
     assert found_within(20) is not None
 
 
+@pytest.mark.slow
 def test_half_a_group_taken_for_a_quorum_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     half = property(lambda self: max((len(self.voters) + 1) // 2, 1), lambda self, value: None)
     monkeypatch.setattr(Membership, "quorum", half)

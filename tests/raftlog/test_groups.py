@@ -236,6 +236,7 @@ def test_what_a_client_asked_for_is_not_read_once_it_is_gone() -> None:
     simulate(body)
 
 
+@pytest.mark.slow
 def test_a_lease_is_over_before_another_leader_can_write() -> None:
     """A leader that is cut off, with a client that still reaches it, must not read stale values from its lease."""
 
@@ -460,6 +461,7 @@ def test_without_space_only_deletes_pass_and_it_ends_by_itself() -> None:
     simulate(body)
 
 
+@pytest.mark.slow
 def test_writes_that_wait_for_room_in_the_log_are_refused_once_space_is_short() -> None:
     """Up to 64 MiB may wait, which is as much as the reserve."""
 

@@ -144,6 +144,7 @@ def test_a_damaged_record_that_a_read_finds_kills_and_heals_the_peer() -> None:
     run(body, SMALL)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("limits", [SMALL, NodeLimits(flush_idle_s=60.0)])
 @pytest.mark.parametrize(
     ("kind", "table", "which"),
@@ -194,6 +195,7 @@ def test_a_whole_environment_that_is_gone_heals_if_it_held_no_promise() -> None:
 # --- the scrub of a running peer -------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("table", "which"),
     [("meta", b"hard"), ("journal", HARD_COPY), ("meta", b"base"), ("meta", b"boot"), ("journal", -1), ("entries", -1)],

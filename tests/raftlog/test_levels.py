@@ -120,6 +120,7 @@ def test_each_entry_is_applied_by_its_own_level_also_from_a_log_that_is_played_a
     simulate(main)
 
 
+@pytest.mark.slow
 def test_a_peer_that_was_away_or_replaced_learns_the_level_from_a_snapshot():
     async def main(world):
         group = start_group(

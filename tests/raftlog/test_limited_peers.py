@@ -32,6 +32,7 @@ async def put_much(kv, deadline_s):
         await kv.put(f"k{number}", bytes(10_000), deadline_s=deadline_s)
 
 
+@pytest.mark.slow
 def test_a_voter_gets_its_snapshot_while_a_learner_is_getting_one():
     async def body(world):
         limits = NodeLimits(log_bytes=100_000, keep_bytes=0, behind_bytes=0, flush_idle_s=0.05)

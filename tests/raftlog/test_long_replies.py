@@ -40,6 +40,7 @@ def kept_bytes(txn):
     return sum(len(reply) for name, reply in export_sessions(txn, SCOPE) if len(name) == 16)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(("level", "kept", "first"), [(1, 70, bytes(MIB)), (2, 53, b"EXPIRED")], ids=["1", "2"])
 def test_the_oldest_long_replies_go_from_level_2_on_and_their_repeats_have_no_effect(level, kept, first):
     machine = Talker()

@@ -27,6 +27,7 @@ def test_writes_end_though_the_queue_is_longer_than_any_attempt() -> None:
     simulate(body, disk=DiskConditions(commit_s=(0.15, 0.2)))
 
 
+@pytest.mark.slow
 def test_shards_move_though_the_queue_is_longer_than_any_attempt() -> None:
     """The same with the commands of a move, which have no session."""
 

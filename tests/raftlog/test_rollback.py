@@ -83,6 +83,7 @@ def run(body: Callable[[Scene], Awaitable[None]], **options) -> None:
     simulate(main)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("level", [FIRST_LEVEL, LEVEL])
 @pytest.mark.parametrize(
     ("limits", "way"),

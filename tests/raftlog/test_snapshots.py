@@ -332,6 +332,7 @@ def test_a_snapshot_arrives_however_long_it_takes() -> None:
     simulate(body, seed=3)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("crash_at", [None, 3, 9])
 def test_chunks_share_commits_and_those_that_a_crash_loses_come_again(crash_at: int | None) -> None:
     async def body(world: SimWorld) -> None:
@@ -491,6 +492,7 @@ async def behind_with_a_state(world: SimWorld) -> Behind:
     return behind
 
 
+@pytest.mark.slow
 def test_a_peer_that_has_no_room_for_two_states_drops_its_own_first() -> None:
     """Otherwise it would die of its full disk, at each start again."""
 
@@ -574,6 +576,7 @@ def test_a_read_that_waits_for_its_caller_is_not_answered_from_a_state_that_was_
     simulate(body, seed=3)
 
 
+@pytest.mark.slow
 def test_a_peer_keeps_its_state_while_no_majority_of_the_others_has_one() -> None:
     """Two peers of three are up, and one of them has no room for a second state. It waits for the third."""
 
@@ -593,6 +596,7 @@ def test_a_peer_keeps_its_state_while_no_majority_of_the_others_has_one() -> Non
     simulate(body, seed=3)
 
 
+@pytest.mark.slow
 def test_a_peer_that_has_no_room_for_any_state_waits_until_it_has() -> None:
     async def body(world: SimWorld) -> None:
         behind = await behind_with_a_state(world)
@@ -627,6 +631,7 @@ def test_a_peer_may_drop_its_state_if_a_majority_has_a_current_one() -> None:
     assert may_drop(reply.match, 1, 2, 3)
 
 
+@pytest.mark.slow
 def test_a_peer_keeps_its_state_if_its_log_has_what_the_snapshot_has() -> None:
     """A late reply starts a snapshot for a peer that needs none. The third peer is far behind: if this one deleted its
     state, the leader would have the only copy of acknowledged writes."""
@@ -678,6 +683,7 @@ def test_a_peer_takes_no_snapshot_of_entries_that_it_is_saving(times: float) -> 
     simulate(body, seed=3)
 
 
+@pytest.mark.slow
 def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
     """It must not expect all later snapshots to be larger than they say, and stay without a state until it is
     restarted."""

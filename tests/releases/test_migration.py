@@ -102,6 +102,7 @@ def edit(file, old, new):
 # --- what is migrated ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("name", [*MOVES, "kvsrv", "init"])
 def test_keys_and_configuration_are_migrated(cases, name):
     call("upgrade", "--dir", cases / name)
@@ -377,6 +378,7 @@ def test_what_the_operator_has_set_stays(top):
     assert (found.secret, found.admin) == (other.secret, need_manifest(folder).token.verifier)
 
 
+@pytest.mark.slow
 def test_data_may_come_after_its_settings_were_upgraded(cases, tmp_path):
     folder = cases / "init"
     for directory in folder.glob("server-*/"):
@@ -462,6 +464,7 @@ def one_of_each_phase(kills):
     return [phases[phase] for phase in ((0, 0, 1), (1, 0, 0), (1, 1, 0), (1, 1, 1))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "chosen", [one_of_each_phase, pytest.param(list, id="every_step", marks=[pytest.mark.system, pytest.mark.long])]
 )

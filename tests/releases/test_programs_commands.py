@@ -33,6 +33,7 @@ def story(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("options", "indexes"),
     [

@@ -26,6 +26,7 @@ from tests.surface.first_release import OFFERED
 # --- import names ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_every_old_name_can_be_imported_and_no_code_is_loaded_twice() -> None:
     """In the checkout, where Python itself would find folders with these names."""
     rows = [line.split() for line in OFFERED.strip().splitlines()]
@@ -46,6 +47,7 @@ except ModuleNotFoundError as error:
     assert python(["-W", "error", "-c", program], ROOT / "docs") == "[]\nNo module named 'tools.nothing'\n"
 
 
+@pytest.mark.slow
 def test_nothing_old_is_loaded_without_a_request(tmp_path: Path) -> None:
     program = """
 import sys, shardkv

@@ -142,6 +142,7 @@ def test_a_backup_becomes_a_cluster(top, monkeypatch):
         call("down")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.process
 def test_settings_without_data_start_a_cluster(top, monkeypatch):
     with ExitStack() as stack:

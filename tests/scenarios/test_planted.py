@@ -26,7 +26,7 @@ def test_all_bugs_and_scenarios_are_known() -> None:
     assert {title for titles in FAILS.values() for title in titles} <= {entry.title for entry in entries()}
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", [mutant.name for mutant in OWN])
 def test_a_scenario_fails_with_its_bug(bug: str) -> None:
     """One of them; `python -m tests.scenarios.planted` plays all."""

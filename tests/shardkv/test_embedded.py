@@ -69,6 +69,7 @@ def use(folder: Path, first: int = 0) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, "-c", USE, str(folder), str(first)], stdout=subprocess.PIPE, text=True)
 
 
+@pytest.mark.slow
 def test_every_acknowledged_put_survives_a_kill(tmp_path: Path) -> None:
     there: list[int] = []
     for _ in range(2):
@@ -202,6 +203,7 @@ sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
+@pytest.mark.slow
 def test_a_process_that_was_forked_in_a_commit_is_told_so_and_can_exit(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", FORK_IN_A_COMMIT, str(tmp_path)], capture_output=True, text=True)
     assert (done.returncode, "when this process was forked" in done.stdout) == (0, True), done.stderr

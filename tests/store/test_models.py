@@ -131,6 +131,7 @@ class Subject:
             self.close(number)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(steps=TRANSACTIONS)
 def test_the_fake_does_what_lmdb_does(steps: list[Step]) -> None:
@@ -222,6 +223,7 @@ class Flusher:
             self.step(name)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", sorted(BOXES))
 @settings(max_examples=80, deadline=None)
 @given(steps=st.lists(WRITES | READS | FLUSHES, max_size=40))

@@ -160,6 +160,7 @@ def test_a_crash_before_a_commit_loses_it_and_one_after_it_does_not(shardkv_sim:
     assert shardkv_sim._story()[0] == "server-1-0 is down: the test killed it"
 
 
+@pytest.mark.slow
 def test_the_copies_of_simulated_disks_go_with_their_cluster() -> None:
     async def body(world: SimWorld) -> Any:
         cluster = await start_cluster(world, **LAYOUT)

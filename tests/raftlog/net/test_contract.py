@@ -138,6 +138,7 @@ def test_a_call_without_an_answer_fails_at_its_deadline_and_may_have_taken_effec
     play(kind, body)
 
 
+@pytest.mark.mostly_slow
 @both
 def test_each_call_fails_at_its_own_deadline_whatever_others_wait_for(kind: str) -> None:
     async def body(world: World) -> None:

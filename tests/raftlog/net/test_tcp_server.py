@@ -446,6 +446,7 @@ async def test_a_token_waits_while_its_long_frames_wait() -> None:
         await requests.wait_count(4)
 
 
+@pytest.mark.slow
 async def test_neither_an_idle_client_nor_one_that_has_left_keeps_memory() -> None:
     async with port() as (world, requests, _):
         (idle, _), (leaves, _) = await call(world, CLIENT), await call(world, CLIENT)

@@ -85,6 +85,7 @@ def client_hello(name: str) -> bytes:
     return hello.read()
 
 
+@pytest.mark.slow
 async def test_many_handshakes_at_once_do_not_hold_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """900 of them in one pass take two seconds, enough for a group to elect another leader. These have begun one after
     another."""

@@ -127,6 +127,7 @@ def test_what_asyncio_cancels_ends_on_trio_too(cluster: Cluster) -> None:
     on_asyncio(cluster, body)
 
 
+@pytest.mark.slow
 def test_a_write_that_waits_keeps_few_objects(cluster: Cluster) -> None:
     """With 50,000 writes at once, the garbage collector's visits to them are most of the extra processor time."""
     count = 1000
@@ -358,6 +359,7 @@ if child:
 """
 
 
+@pytest.mark.slow
 def test_a_forked_process_has_a_client_of_its_own_and_may_exit_without_closing_it(cluster: Cluster) -> None:
     """With the session of its parent its write would be taken for one of the parent's, and never be stored."""
     warnings = ["-X", "dev", "-W", "error", "-W", "ignore:This process:DeprecationWarning"]

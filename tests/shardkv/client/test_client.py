@@ -91,6 +91,7 @@ def test_the_limits_are_those_that_are_told() -> None:
 # --- deadlines -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_call_ends_at_its_deadline_whatever_it_waits_for() -> None:
     """The controllers, the group, or room among its own open writes: all of it is in the one deadline."""
 
@@ -120,6 +121,7 @@ async def swallowed(call: Callable[[], Awaitable[Any]]) -> None:
         await call()
 
 
+@pytest.mark.slow
 def test_without_a_deadline_a_call_waits_for_ever() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         await kv.put("k", b"v")
@@ -186,6 +188,7 @@ def test_a_scan_gives_its_range_in_key_order_across_shards_and_pages() -> None:
     play(body)
 
 
+@pytest.mark.slow
 def test_a_scan_goes_on_behind_a_longest_key() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         values = [bytes([65 + i]) * MAX_KEY_BYTES for i in range(24)]
@@ -207,7 +210,7 @@ def test_a_scan_that_makes_no_sense_is_refused_at_the_call() -> None:
     play(body)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [None, 15])
 def test_a_scan_that_failed_is_gone_on_with_where_it_stood(limit: int | None) -> None:
     """A page's error costs neither the last row of the page before it, nor the rest of its shard."""

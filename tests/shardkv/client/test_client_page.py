@@ -38,6 +38,7 @@ def run(*command: str | Path) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_the_programs_on_the_page(cluster: Cluster) -> None:
     on_trio, blocking, *_ = blocks((ROOT / "docs/client.md").read_text(), "python")
     both = f"async def main():\n{indent(on_trio, '    ')}\ntrio.run(main)\nasyncio.run(main())\n{blocking}"
@@ -45,6 +46,7 @@ def test_the_programs_on_the_page(cluster: Cluster) -> None:
     assert said.splitlines() == ["b'job' b'running' 2", "b'job' b'running' 4", "b'job' b'queued' 5"]
 
 
+@pytest.mark.slow
 def test_the_other_calls_on_the_page(cluster: Cluster) -> None:
     """On Trio and on asyncio: expiry, a transaction that succeeds once, a watch of one change, a lock."""
     _, _, expiry, transaction, watch, lock = blocks((ROOT / "docs/client.md").read_text(), "python")
@@ -97,6 +99,7 @@ with shardkv.connect_sync("{cluster.address}") as kv:
     ]
 
 
+@pytest.mark.slow
 def test_the_script(cluster: Cluster) -> None:
     assert [run("count_runs.py", cluster.address) for _ in range(2)] == ["run 1\n", "run 2\n"]
 

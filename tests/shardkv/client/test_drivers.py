@@ -60,6 +60,7 @@ def ready(kv):
 # --- the same everywhere ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @everywhere
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_the_usual_calls_stay_with_their_caller_on_one_connection(connect, encrypted, patient):

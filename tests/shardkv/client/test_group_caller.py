@@ -38,7 +38,7 @@ async def made(world: SimWorld, *, sessions: bool = True) -> tuple[SimGroup, Cli
     return group, client
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_tenth_of_the_frames_lost_costs_a_call_little(seed: int) -> None:
     async def body(world: SimWorld) -> None:

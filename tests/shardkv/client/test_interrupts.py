@@ -134,6 +134,7 @@ def play(kv, seed):
     program.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_calls_to_a_cluster_may_be_interrupted_anywhere(seed):
     async def nothing_is_held(client):
@@ -179,6 +180,7 @@ def test_a_handler_may_go_on_with_the_scan_that_it_has_interrupted(tmp_path):
         assert point > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_calls_to_a_folder_may_be_interrupted_anywhere(seed, tmp_path):
     with shardkv.open_sync(tmp_path / "folder", deadline_s=DEADLINE_S) as kv:

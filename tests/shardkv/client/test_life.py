@@ -82,6 +82,7 @@ def test_the_first_call_may_be_interrupted_anywhere(tmp_path: Path, writes: bool
     assert at > 30
 
 
+@pytest.mark.slow
 def test_a_paused_caller_holds_nothing_that_the_loop_or_the_writer_needs(tmp_path: Path) -> None:
     with shardkv.open_sync(tmp_path) as kv, ThreadPoolExecutor(1) as pool:
         watch, other = kv.watch("k"), kv.watch("k")
@@ -100,6 +101,7 @@ def test_a_paused_caller_holds_nothing_that_the_loop_or_the_writer_needs(tmp_pat
     assert at > 30
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("how", ["after it", "in the handler", "put_many", "in a second handler"])
 def test_an_interrupted_write_never_follows_a_later_one(tmp_path: Path, how: str) -> None:
     """The loop is busy, so the first write still waits for it when the second one is made."""
@@ -167,6 +169,7 @@ def test_a_write_waits_for_an_interrupted_write_until_its_deadline_and_for_nothi
         assert kv.put("k", b"") == 2
 
 
+@pytest.mark.slow
 def test_ctrl_c_anywhere_in_a_with_block_leaves_the_lock_free(cluster: Cluster) -> None:
     with shardkv.connect_sync(cluster.address) as kv:
         lock = kv.lock("job", ttl=3600, deadline_s=LIMIT_S / 4)
@@ -414,6 +417,7 @@ def test_a_client_without_a_call_may_be_sent_to_another_process(tmp_path: Path) 
 # --- whole programs --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("opener", ["open_sync", "connect_sync"])
 @pytest.mark.parametrize(("program", "expected"), PROGRAMS, ids=["last words", "first call at exit", "fork"])
 def test_a_client_lives_as_long_as_its_program_needs_it(

@@ -119,6 +119,7 @@ def steps_of_writes(at_once: int, writes: int) -> int:
     return simulate(body)
 
 
+@pytest.mark.slow
 def test_writes_that_wait_for_their_session_cost_nothing_meanwhile() -> None:
     assert steps_of_writes(1280, 1280) < 2 * steps_of_writes(WINDOW, 1280)
 
@@ -138,6 +139,7 @@ def test_calls_without_a_session_wait_in_the_client_too(call: str, monkeypatch: 
     simulate(body)
 
 
+@pytest.mark.slow
 def test_cancelled_writes_give_their_places_back_and_a_lock_goes_first() -> None:
     async def body(world: SimWorld) -> None:
         SlowServer(world)

@@ -21,6 +21,7 @@ from shardkv.tools.sim.cluster import start_cluster
 from shardkv.tools.sim.world import SimWorld, simulate
 
 
+@pytest.mark.slow
 def test_one_holder_at_a_time_and_greater_tokens() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)
@@ -50,6 +51,7 @@ def test_one_holder_at_a_time_and_greater_tokens() -> None:
     simulate(body)
 
 
+@pytest.mark.slow
 def test_a_lock_renews_itself_and_is_free_after_its_time_if_the_holder_dies() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await start_cluster(world, groups=1)

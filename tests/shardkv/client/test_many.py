@@ -123,6 +123,7 @@ def test_a_closed_client_raises_also_without_keys(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_short_deadline_is_not_spent_behind_other_keys_of_the_call() -> None:
     """The server does 2,000 keys in a second. That it was silent before must not count either."""
 
@@ -234,6 +235,7 @@ def test_a_group_that_is_down_fails_only_its_keys_and_after_one_deadline() -> No
     play(body)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_batches")
 def test_a_shard_that_nobody_serves_fails_only_its_keys() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
@@ -249,6 +251,7 @@ def test_a_shard_that_nobody_serves_fails_only_its_keys() -> None:
     play(body)
 
 
+@pytest.mark.slow
 def test_both_calls_follow_shards_that_move() -> None:
     async def body(cluster: SimCluster, kv: Client) -> None:
         values, reader = values_of(60), cluster.client(deadline_s=10.0)

@@ -122,6 +122,7 @@ def test_a_watch_continues_from_a_kept_position() -> None:
     simulate(body)
 
 
+@pytest.mark.slow
 def test_waiting_watches_do_not_stand_in_the_way_of_their_client() -> None:
     """If each counted as an unanswered request, a client with many watches could do nothing else for 20 seconds."""
 
@@ -176,6 +177,7 @@ async def disturb(cluster: SimCluster, how: str) -> None:
         group.start()
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.usefixtures("short_memory")
 @pytest.mark.parametrize("how", ["nothing", "move", "election", "restart"])
 @pytest.mark.parametrize("continued", [False, True])

@@ -39,6 +39,7 @@ async def move_all_to_group_2(cluster: SimCluster) -> None:
     cluster.group(1).crash(*cluster.group(1).names)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("silent", [False, True])
 def test_reads_writes_watches_and_locks_go_on_through_an_election(silent: bool) -> None:
     async def body(world: SimWorld) -> None:
@@ -85,6 +86,7 @@ def test_a_shard_that_was_found_by_a_hint_is_not_lost_in_an_election() -> None:
     simulate(body)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("is_up", [False, True])
 def test_a_wrong_hint_does_not_keep_a_call_from_its_group(is_up: bool) -> None:
     """So it is after a move was cancelled."""

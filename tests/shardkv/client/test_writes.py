@@ -147,6 +147,7 @@ def test_a_write_whose_reply_is_of_another_format_may_have_happened() -> None:
     simulate(body)
 
 
+@pytest.mark.slow
 def test_writes_that_find_the_log_full_wait_there_and_are_sent_once() -> None:
     """If they were refused, each would be sent to every server in turn."""
 

@@ -48,6 +48,7 @@ def test_the_limits_of_keys_and_values_are_exact(expires_ms: int) -> None:
             checked_page(encoded(rows), b"", 0, 1)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(KEYS, VALID))
 def test_a_page_is_stored_and_counted_like_its_rows(found: dict[bytes, bytes]) -> None:
     rows = Rows(sorted(found), [found[key] for key in sorted(found)])

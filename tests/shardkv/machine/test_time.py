@@ -288,6 +288,7 @@ def test_no_read_returns_a_due_key_however_late_the_alarm_is(read: Any, lease_re
     simulate(body)
 
 
+@pytest.mark.slow
 def test_the_first_reads_after_a_restart_wait_for_one_expiry_together() -> None:
     async def body(world: SimWorld) -> None:
         cluster = await one_group(world, shards=1)

@@ -354,6 +354,7 @@ OTHERS = st.one_of(
 LARGE = [[SetStep(b"%d" % number, bytes(MAX_VALUE_BYTES))] for number in range(5)]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(PUTS | OTHERS, max_size=10))
 @example([*LARGE, *([SetStep(b"%d" % number, b"") for number in range(count)] for count in (5, 4))])

@@ -194,6 +194,7 @@ def test_a_follower_keeps_its_state_while_entries_wait_to_be_applied_to_it() -> 
     simulate(body)
 
 
+@pytest.mark.slow
 def test_a_follower_that_applies_slowly_falls_behind_and_is_not_made_the_leader() -> None:
     async def body(world: SimWorld) -> None:
         group = SimGroup(world, 0, 3, KvMachine)

@@ -266,6 +266,7 @@ def interrupted(call: Callable[[], object], at: int, handler: Callable[[], objec
     return bool(ran)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [None, pytest.param(3600, marks=pytest.mark.slow)])
 def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncClient, ttl: int | None) -> None:
     def ctrl_c() -> None:

@@ -98,7 +98,7 @@ def test_each_method_has_a_row_and_each_of_them_and_each_command_an_example() ->
             api.METHODS[method].arguments(args)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "seed"), [("group", 1), ("controller", 2), ("kvsrv", 3)])
 async def test_a_peer_outlives_odd_arguments(kind: str, seed: int, tmp_path: Path) -> None:
     rng, methods = Random(seed), sorted(api.METHODS)
@@ -133,6 +133,7 @@ def test_raft_can_ask_about_odd_commands_before_they_are_applied() -> None:
             assert machine.grows(data) in (False, True) and machine.weight(data) >= 1
 
 
+@pytest.mark.slow
 async def test_a_peer_with_a_machine_of_ones_own_outlives_odd_arguments(tmp_path: Path) -> None:
     async with running("machine", tmp_path) as peer:
         await send_methods(peer, peer, [method for method in Method if METHODS[method].way is not Way.WRITE], Random(1))

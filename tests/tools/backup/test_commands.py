@@ -62,6 +62,7 @@ def test_verify_says_that_a_file_is_empty(tmp_path):
     assert "is not a backup of shardkv: it is empty" in do("inspect", "verify", tmp_path / "b", code=3)
 
 
+@pytest.mark.slow
 def test_up_from_a_backup_points_to_restore(file, tmp_path):
     command = [sys.executable, "-m", "shardkv", "up", "--detach", "--from", file, "--dir", tmp_path / "new"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)

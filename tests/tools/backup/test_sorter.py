@@ -83,6 +83,7 @@ def size_in_backup(rows):
     return len(encode_entries([(b"\0" + key, row) for key, row in rows.items()]))
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("count", "key_bytes", "value_bytes", "old", "new", "factor"),
     [

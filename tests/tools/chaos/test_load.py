@@ -233,7 +233,7 @@ class Registers(Replicas):
     operations: ClassVar[Mapping[str, Sequence[int]]] = {"write": range(100), "read": ()}
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("system", [Replicas, Registers])
 def test_old_values_are_seen_at_whichever_member_is_cut_off(system: type[Replicas], size: int) -> None:

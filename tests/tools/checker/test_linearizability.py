@@ -153,6 +153,7 @@ def test_one_wrong_answer_is_found(seed: int) -> None:
     assert judge(ops).verdict == "illegal"
 
 
+@pytest.mark.slow
 def test_ten_thousand_operations_on_ten_keys_take_few_steps() -> None:
     rng = random.Random(1)
     ops = [replace(op, key=b"k%d" % key) for key in range(10) for op in made(rng, clients=10, count=1000)]
@@ -160,6 +161,7 @@ def test_ten_thousand_operations_on_ten_keys_take_few_steps() -> None:
         assert judge(ops).verdict == "ok"
 
 
+@pytest.mark.slow
 def test_one_hot_key_with_many_unknown_outcomes_is_decided() -> None:
     rng = random.Random(3)
     ops = made(rng, clients=10, count=2000, maybe=0.3, kinds=KINDS[:-1])

@@ -154,7 +154,7 @@ def busy(rng: random.Random, kind: str, keys: int, clients: int, count: int) -> 
     return [replace(op, key=b"k%d" % key) for key, ops in enumerate(parts) for op in ops]
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["register", "queue"])
 def test_ten_thousand_operations_take_few_steps(kind: str) -> None:
     ops = busy(random.Random(1), kind, 10, 20, 10_000)

@@ -70,11 +70,13 @@ def test_transactions_are_strictly_serializable() -> None:
     check_history(used(in_one=True), AppendModel())
 
 
+@pytest.mark.slow
 def test_two_steps_that_should_be_one_transaction_are_found() -> None:
     with pytest.raises(HistoryBroken, match="not strict serializable: G"):
         check_history(used(in_one=False), AppendModel())
 
 
+@pytest.mark.slow
 def test_a_lock_has_one_holder_at_a_time_and_growing_tokens() -> None:
     history = History()
 

@@ -220,6 +220,7 @@ def test_a_bug_is_no_result():
     assert done.returncode == 70 and b"ZeroDivisionError" in done.stderr
 
 
+@pytest.mark.slow
 def test_text_is_escaped_for_the_terminal_and_values_are_not(notes):
     assert shell("", "scan", "--dir", notes, PYTHONIOENCODING="latin-1").stdout.startswith(rb"\u043a\u043b")
     assert shell("", "get", "ключ", "--dir", notes).stdout == b"\x1b[31m\xff"

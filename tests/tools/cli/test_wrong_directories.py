@@ -31,6 +31,7 @@ def test_a_wrong_directory_is_one_line_and_no_change(kind, tmp_path):
     assert list(problems(tmp_path, kind)) == []
 
 
+@pytest.mark.slow
 def test_so_is_a_directory_without_permission(tmp_path):
     less = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
     words = [*less, sys.executable, "-m", "tests.tools.cli.wrong_directories", tmp_path, "unreadable"]

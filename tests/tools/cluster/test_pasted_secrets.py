@@ -92,6 +92,7 @@ def test_in_the_file_of_a_peer(folder: Path) -> None:
         assert not shows_a_secret(words), (text, words)
 
 
+@pytest.mark.slow
 def test_in_the_file_of_the_cluster(folder: Path) -> None:
     file, peer = folder / "cluster.toml", read_settings(folder / "server-0-0.toml")
     for text in mistakes(file.read_text(), File.MANIFEST):

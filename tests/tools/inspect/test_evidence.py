@@ -103,6 +103,7 @@ def as_ordinary_user(*words):
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_write_protected_peer_is_read_unless_it_runs(peer):
     running = LmdbEngine.open(peer / "log", LOG_TABLES, None)
     paths = [peer, *peer.rglob("*")]

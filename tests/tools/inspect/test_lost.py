@@ -194,6 +194,7 @@ def check(folder: Path, name: str, seed: int, logs: str) -> tuple[int, int]:
     return len(truth), len(listed)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("name", "logs"),
     [
@@ -281,6 +282,7 @@ def test_two_losses_in_a_row(tmp_path):
     assert "lacks writes of 6 keys" in CliRunner().invoke(inspect, [str(folder)]).output
 
 
+@pytest.mark.slow
 def test_a_delete_that_found_no_key_and_voters_that_are_not_at_hand(tmp_path):
     async def script(accident: Accident, kv) -> None:
         await kv.put(KEYS[3], b"base")
@@ -349,6 +351,7 @@ def forked(tmp_path_factory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_after_a_fork_both_sides_are_shown(forked, tmp_path):
     shutil.copytree(forked, folder := tmp_path / "cluster")
     code, text = lost(folder, "--json")

@@ -42,6 +42,7 @@ def replay(directory: Path, *options: object) -> tuple[int, list[dict[str, Any]]
     return code, [json.loads(line) for line in out.splitlines()], err
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("spill_bytes", [state.SPILL_BYTES, 200], ids=["in memory", "spilled"])
 def test_every_index_has_the_hash_of_applying_step_by_step(
     past: Past, tmp_path: Path, spill_bytes: int, monkeypatch: pytest.MonkeyPatch
@@ -68,7 +69,7 @@ def test_the_stored_state_carries_on_where_the_log_is_compacted(past: Past, tmp_
     assert replay(directory, "--to-index", "applied")[1][0]["compared"] == "hash"
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("exported", [COMPACTED, 6], ids=["at the log's base", "before it, with its log"])
 def test_an_export_reaches_back_behind_the_compact_base(past: Past, tmp_path: Path, exported: int) -> None:
     export_peer(past.write(tmp_path / "then", exported, 17, peer=1, slot=1), tmp_path / "then.skv")

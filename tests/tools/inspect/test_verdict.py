@@ -56,6 +56,7 @@ def test_peers_that_have_forked_are_not_to_be_started_in_turn(tmp_path: Path) ->
     assert f"`shardkv inspect diff --group 1 {tmp_path}`" in forked.advice
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("forked", [True, False])
 def test_a_second_copy_of_each_peer_is_compared_too(tmp_path: Path, forked: bool) -> None:
     ours = [*LOG[:3], command(5, 2, Put(b"key", b"other")) if forked else LOG[3]]
@@ -144,6 +145,7 @@ def test_no_peer_is_to_be_replaced_by_a_group_without_a_majority(tmp_path: Path)
     assert "peer replace" not in back.advice and "Start server-1-2 and only one of the others" in back.advice
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("again", "apart_ms", "lost"),
     [
@@ -173,6 +175,7 @@ def test_a_majority_that_ran_on_old_copies_is_not_called_fine(tmp_path: Path, ol
     assert found == (["unchecked", "note", "note"] if old == 2 else ["note"])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("first_ms", "last", "is_old"),
     [

@@ -69,11 +69,12 @@ class Strict(Names):
         return {b"add": b"ok"}[command[:3]]
 
 
+@pytest.mark.slow
 def test_a_good_machine_passes() -> None:
     check_machine(Names, COMMANDS)
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "why"),
     [

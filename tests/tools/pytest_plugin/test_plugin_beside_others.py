@@ -195,6 +195,7 @@ def test_fails(world, shardkv_seed):
 """
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("file", "plugins"), [("conftest.py", "shardkv"), ("other.py", "other shardkv"), ("other.py", "shardkv other")]
 )
@@ -235,6 +236,7 @@ class TestInherited(Base):
 }
 
 
+@pytest.mark.slow
 def test_a_parameter_may_be_called_world(project: Project) -> None:
     project.write(ASYNC)
     assert result(project.pytest("")) == "2 passed"
@@ -287,6 +289,7 @@ async def test_fails(world):
 """
 
 
+@pytest.mark.slow
 def test_simulated_tests_run_and_leave_nothing_behind(project: Project) -> None:
     project.write({"test_it.py": AFTERWARDS})
     said = project.pytest("--shrink --sim-events events")
@@ -315,6 +318,7 @@ def today(tmp_path: Path) -> Project:
     return Project(tmp_path, None)
 
 
+@pytest.mark.slow
 def test_a_trio_that_cannot_be_imported_fails_only_simulated_tests(today: Project) -> None:
     today.write(
         {"trio.py": "raise ImportError", "test_it.py": "def test_theirs(): pass\nasync def test_ours(world): pass"}

@@ -359,6 +359,7 @@ def test_each_fault_happens_and_ends(kind: str) -> None:
     Simulation(1, 60.0)(body)
 
 
+@pytest.mark.slow
 def test_a_snapshot_of_ones_own_state_is_installed() -> None:
     async def body(world: SimWorld) -> None:
         group = start_group(world, Counter)

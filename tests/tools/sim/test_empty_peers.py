@@ -125,11 +125,13 @@ STORIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", STORIES)
 def test_found_that_was_left_on_makes_no_disk(lost: str) -> None:
     play(STORIES[lost])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "found"),
     [(0, "cluster"), (1, "group"), *(pytest.param(seed, "cluster", marks=CAMPAIGN) for seed in range(2, 20))],
@@ -188,6 +190,7 @@ def test_without_found_a_cluster_of_empty_peers_waits_and_status_finds_them_all_
     play(all_is_lost)
 
 
+@pytest.mark.slow
 def test_two_of_five_heal_at_once_though_they_are_killed_again_and_again() -> None:
     async def story(cluster: SimCluster) -> None:
         world, group = cluster._world, cluster.group(1)
@@ -228,6 +231,7 @@ async def only_one_has_the_write(cluster: SimCluster) -> None:
     assert await read(cluster) == b"newer"
 
 
+@pytest.mark.slow
 def test_healing_waits_for_a_majority_without_the_lost_peer() -> None:
     play(only_one_has_the_write)
 
@@ -256,6 +260,7 @@ async def the_options_are_copied(cluster: SimCluster) -> None:
     assert "another process answers" in reasons[0] and "not reach itself" in reasons[1] and reasons[2] == reasons[0]
 
 
+@pytest.mark.slow
 def test_a_copy_of_the_options_of_a_peer_does_not_take_its_place() -> None:
     play(the_options_are_copied)
 
@@ -299,6 +304,7 @@ async def one_after_the_other(rng: Random, cluster: SimCluster) -> None:
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=CAMPAIGN) for seed in range(2, 40))])
 def test_disks_that_go_in_quick_succession_lose_no_write(seed: int) -> None:
     play(partial(one_after_the_other, Random(seed)), replicas=3 + seed % 2 * 2, seed=seed)
@@ -319,6 +325,7 @@ async def heals_without_its_group(rpc, settings, waiting):
     return settings, LogId(1, 1)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("name", "broken", "story"),
     [

@@ -51,6 +51,7 @@ async def orders_while(world, cluster, *faults):
     assert [row.key[-1] async for row in cluster.client().scan(prefix="order/")] == list(range(1, count + 1))
 
 
+@pytest.mark.slow
 async def test_faults_of_the_world_strike_the_service_and_the_peers(world):
     cluster = await start_cluster(world, **SMALL)
     await orders_while(world, cluster, lambda: inject_faults(world, 5, every_s=0.1, lasts_s=0.2))
@@ -131,6 +132,7 @@ def test_peers_start_only_in_a_world_that_runs():
         start_group(World(), Echo)
 
 
+@pytest.mark.slow
 def test_a_seed_repeats():
     def trace(seed):
         async def main():

@@ -39,6 +39,7 @@ def members_change() -> str:
     return simulate(body, tcp=True, limit_s=30)
 
 
+@pytest.mark.slow
 def test_they_find_and_report_a_new_member_and_a_removed_one_ends_the_same_each_time() -> None:
     assert members_change() == members_change()
 

@@ -127,6 +127,7 @@ def test_a_hole_takes_no_memory() -> None:
     assert play(main) == (1 << 40) + 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("link", [os.link, os.symlink])
 def test_a_link_needs_a_sync_of_its_folder(link) -> None:
     def program():
@@ -155,6 +156,7 @@ def test_links_and_modes_outlive_a_crash() -> None:
     assert {play(main, seed) for seed in range(20)} == {(), ((1, 0o400),), ((2, 0o400), (2, 0o400))}
 
 
+@pytest.mark.slow
 def test_a_synced_write_stores_its_own_bytes_only() -> None:
     def program():
         Path("file").write_bytes(b"1")
@@ -323,6 +325,7 @@ def test_a_crash_falls_between_two_transactions_of_lmdb() -> None:
     assert sys.getprofile() is None
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_database_needs_a_sync() -> None:
     def program():
         with closing(sqlite3.connect("db")) as db:

@@ -40,6 +40,7 @@ async def until_it_is_down(host, program):
         await host.run(program)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("paused", [False, True])
 @pytest.mark.parametrize(
     "make", [trio.Lock, trio.Condition, lambda: trio.Semaphore(1), lambda: trio.CapacityLimiter(1)]

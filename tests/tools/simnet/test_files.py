@@ -132,6 +132,7 @@ NAMES = st.sampled_from(["a", "b", "d", "d/a", "d/b", "e", "e/d"])
 BYTES = st.binary(max_size=700)
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(st.lists(st.tuples(st.sampled_from(sorted(ACTS)), NAMES, NAMES, BYTES, st.integers(0, 900)), max_size=25))
 def test_what_programs_do_is_known_at_the_next_crash(steps: list[tuple[str, str, str, bytes, int]]) -> None:
@@ -155,6 +156,7 @@ def test_what_programs_do_is_known_at_the_next_crash(steps: list[tuple[str, str,
     world.run(main)
 
 
+@pytest.mark.slow
 def test_what_was_synced_is_left_and_the_rest_perhaps() -> None:
     def program() -> None:
         synced("file", b"1" * 600)
@@ -185,6 +187,7 @@ def test_a_program_that_writes_for_ever_takes_little_memory() -> None:
     world.run(main)
 
 
+@pytest.mark.slow
 def test_a_new_name_needs_a_sync_of_its_folder() -> None:
     def program() -> None:
         synced("old", b"old")
@@ -310,6 +313,7 @@ if hasattr(Path, "copy"):  # since Python 3.14, which tries all of the above
     COPIES["Path.move"] = lambda: Path("one").copy("new").move("two")
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("how", COPIES)
 def test_a_copy_by_the_system_is_a_write_like_any_other(how: str) -> None:
     def copy() -> None:

@@ -70,7 +70,7 @@ async def test_it_hangs(world):
 """
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("head", "tail", "options"),
     [
@@ -151,6 +151,7 @@ def test_the_smallest_world_that_fails_is_written_as_a_test(tmp_path: Path) -> N
     assert "1 failed" in again and len(re.findall("b is killed", again)) == 1, again
 
 
+@pytest.mark.slow
 def test_an_async_test_with_the_wrong_fixture_is_told_so(tmp_path: Path) -> None:
     said = suite(tmp_path, "async def test_x(shardkv_sim):\n    pass\n")
     assert "shardkv_sim has an event loop of its own: write `def test_...`" in said

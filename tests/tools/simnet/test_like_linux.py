@@ -193,6 +193,7 @@ def differences(kind, seeds):
             yield "\n".join([f"seed {seed}:", *calls, f"Linux: {one[at]}", f"world: {other[at]}"])
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", [TcpProgram, UdpProgram])
 @pytest.mark.parametrize("seeds", [range(40), pytest.param(range(40, 1000), marks=pytest.mark.slow)], ids=str)
 def test_a_program_gets_the_same_answers(kind, seeds):
@@ -200,6 +201,7 @@ def test_a_program_gets_the_same_answers(kind, seeds):
     assert not found, min(found, key=len)
 
 
+@pytest.mark.slow
 def test_a_difference_is_found(monkeypatch):
     monkeypatch.setattr(tcp.End, "_was_reset", lambda end: end.fail(errno.ECONNRESET))
     assert list(differences(TcpProgram, range(40)))

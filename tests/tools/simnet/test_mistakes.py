@@ -47,6 +47,7 @@ def test_the_twin_passes(kinds) -> None:
     assert play_seeds(kinds, False, 200) > 1000, "the server has hardly worked"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", ALIKE)
 def test_twins_that_share_their_seeds_play_alike(kinds) -> None:
     def story(kind, seed):
@@ -56,6 +57,7 @@ def test_twins_that_share_their_seeds_play_alike(kinds) -> None:
         assert len({story(kind, seed) for kind in kinds}) == 1
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", NEED_NO_DISK_FAULT)
 def test_a_sweep_catches_the_mistake_that_needs_no_disk_fault(kind) -> None:
     sweep = swept(write_twice, kind, True, most_failures=1)

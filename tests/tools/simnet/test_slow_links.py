@@ -110,12 +110,14 @@ both_sizes = pytest.mark.parametrize("data", [SMALL, LARGE], ids=["small values"
 # --- slow is not lost --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_large_puts_are_sent_once(begin: Begin) -> None:
     async with begin() as trial, trial.slowly(hops=3):
         for key, value in LARGE.items():
             assert await trial.kv.put(key, value, deadline_s=60) == 1
 
 
+@pytest.mark.slow
 async def test_a_deadline_ends_a_put_whose_bytes_still_move(begin: Begin) -> None:
     async with begin() as trial:
         trial.world.net.conditions, began = LinkConditions(bytes_per_s=BYTES_PER_S), trial.world.now()
@@ -224,6 +226,7 @@ async def test_slow_commits_are_not_taken_for_a_slow_link(begin: Begin, work: st
 # --- silent is not alive -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("ways", ["both", "to the leader", "from the leader"])
 async def test_everybody_dials_again_when_connections_swallow_their_bytes(begin: Begin, ways: str) -> None:
     async with begin() as trial:
@@ -235,6 +238,7 @@ async def test_everybody_dials_again_when_connections_swallow_their_bytes(begin:
         assert (await trial.kv.get("small")).version == 2
 
 
+@pytest.mark.slow
 async def test_a_watch_outlasts_a_connection_that_swallows_its_bytes(begin: Begin) -> None:
     async with begin() as trial, shardkv.connect(CONTROLLERS) as other, trio.open_nursery() as nursery:
 

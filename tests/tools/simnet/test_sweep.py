@@ -30,6 +30,7 @@ async def send():
         await sock.sendto(b"1", ("test", 9))
 
 
+@pytest.mark.slow
 def test_each_file_call_statement_and_send_is_a_point() -> None:
     async def program():
         with Path("new").open("wb", buffering=0) as file:
@@ -166,6 +167,7 @@ def test_a_large_write_is_lost_kept_and_then_torn_within_the_bound() -> None:
     assert len({lost, kept, *torn}) == 13
 
 
+@pytest.mark.slow
 def test_only_a_crash_in_the_recovery_shows_that_it_is_not_safe() -> None:
     async def program():
         if Path("started").exists():  # a recovery, which writes its only copy anew

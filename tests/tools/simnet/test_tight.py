@@ -171,6 +171,7 @@ print(World().run(use), trio.run(use) != World().run(use))
 """
 
 
+@pytest.mark.slow
 def test_libraries_that_first_meet_datetime_in_a_world_work_there_and_afterwards():
     done = subprocess.run([sys.executable, "-c", LIBRARIES], capture_output=True, text=True)
     assert done.stdout == f"{WALL_S} True\n", done.stderr

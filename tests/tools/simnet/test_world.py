@@ -107,6 +107,7 @@ print(world._trace.count, world._trace.hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_a_seed_plays_the_same_in_every_process() -> None:
     found = {
         subprocess.run(
@@ -272,6 +273,7 @@ except trio.TrioInternalError:
 """
 
 
+@pytest.mark.slow
 def test_an_interrupted_world_leaves_nothing_behind() -> None:
     """As by pytest-timeout, whose signal arrives anywhere, also in Trio's own code."""
     done = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True)

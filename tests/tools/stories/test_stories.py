@@ -65,6 +65,7 @@ def test_a_partitioned_leader_keeps_entries_that_nobody_else_has(stories: Path) 
     assert found["last"][1] > found["commit"]
 
 
+@pytest.mark.slow
 def test_a_controller_killed_in_a_move_leaves_a_change_posted_and_shards_frozen(stories: Path) -> None:
     folder = stories / "killed-in-a-move"
     assert findings(everybody(folder)) == {}
@@ -80,6 +81,7 @@ def test_a_flipped_bit_is_named(stories: Path) -> None:
     assert place.endswith("server-1-2") and "log/entries, record" in places[place][0]
 
 
+@pytest.mark.slow
 def test_the_same_story_is_told_each_time(stories: Path, tmp_path: Path) -> None:
     make("lost-vote", tmp_path / "again")
     for peer in everybody(tmp_path / "again"):

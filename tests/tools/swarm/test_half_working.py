@@ -24,12 +24,14 @@ def play(what: str, seed: int = 1) -> None:
     simulate(partial(play_half_working, what=what), seed=seed, tcp=what in OVER_TCP, limit_s=60)
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize("what", ANYWHERE | OVER_TCP)
 def test_a_group_gets_through_each_drill_and_many_seeds_over_tcp_have_it(what: str) -> None:
     play(what)
     assert sum(what in half_working_of(replace(draw(seed), tcp=True)) for seed in range(100)) >= 10
 
 
+@pytest.mark.mostly_slow
 @pytest.mark.parametrize(
     ("what", "owner", "name", "instead", "found"),
     [
@@ -50,6 +52,7 @@ def test_a_drill_notices_a_broken_rule(
         play(what)
 
 
+@pytest.mark.slow
 def test_it_notices_a_first_chunk_that_is_sent_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     take = SnapshotReceiver._take
 

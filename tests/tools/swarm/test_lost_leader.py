@@ -35,6 +35,7 @@ def test_only_a_lost_leader_is_replaced(seeds: int, tcp: bool) -> None:
     assert sum(play(seed, tcp=tcp).get("pre-vote without the wait", 0) for seed in range(seeds))
 
 
+@pytest.mark.slow
 def test_so_it_is_if_the_time_outs_of_the_peers_differ() -> None:
     assert sum(play(seed, mixed=True).get("pre-vote without the wait", 0) for seed in range(4))
 

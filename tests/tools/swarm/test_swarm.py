@@ -82,6 +82,7 @@ def test_a_seed_whose_virtual_time_stands_still_ends_too(monkeypatch: pytest.Mon
     assert signal.getitimer(signal.ITIMER_PROF) == (0.0, 0.0)
 
 
+@pytest.mark.slow
 def test_seeds_draw_every_fault_and_every_kind_of_cluster() -> None:
     shapes = [draw(seed) for seed in range(300)]
     seeds_with = Counter(fault.name for seed in range(300) for fault in draw_faults(seed))
@@ -249,7 +250,7 @@ def test_a_postponed_read_of_a_damaged_record_ends_its_peer_and_not_the_world() 
     assert outcome.verdict == "passed", outcome.text
 
 
-@pytest.mark.mostly_slow
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [106626, 107408, 111978])
 @pytest.mark.usefixtures("whole")
 def test_the_last_phase_asks_only_for_what_is_possible(seed: int) -> None:
@@ -263,6 +264,7 @@ SLOW_DISKS = 140043
 """A world with groups of three, whose commits are as slow as elections."""
 
 
+@pytest.mark.slow
 def test_the_disk_of_a_paused_peer_is_repaired_before_the_peer_goes_on() -> None:
     async def body(world: SimWorld) -> None:
         run = Run(world, Outcome(world.seed), invariants=True)
@@ -279,6 +281,7 @@ def test_the_disk_of_a_paused_peer_is_repaired_before_the_peer_goes_on() -> None
     simulate(body, seed=SLOW_DISKS)
 
 
+@pytest.mark.slow
 def test_a_wait_for_a_leader_that_runs_out_says_what_was_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def lose_a_majority(run: Run) -> None:
         for peer in (1, 2):
