@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests import layer_rules, tidy_rules
+from tests.command_rule import one_function_builds_commands
 from tests.garbage import without_collections
 from tests.layer_rules import (
     click_is_only_in_the_command_line,
@@ -43,7 +44,7 @@ from tests.tidy_rules import (
 
 CHECKOUT = Path(__file__).resolve().parent.parent
 
-RULES = (*tidy_rules.RULES, *layer_rules.RULES)
+RULES = (*tidy_rules.RULES, *layer_rules.RULES, one_function_builds_commands)
 
 Files = dict[str, str]
 
@@ -274,6 +275,21 @@ PLANTS: list[tuple[Rule, Files, str]] = [
         (no_path_of_one_machine, {"README.md": f"one\n{before}/{folder}/x\n"}, "README.md:2:")
         for folder in ("work", "root", "home/ann")
         for before in ("", "cd ", '"', "=")
+    ),
+    *(
+        (one_function_builds_commands, {"tools/a.py": f"{HEAD}{line}\n"}, "tools/a.py:2:")
+        for line in (
+            'f"see `shardkv inspect {place}`"',
+            'f"add `--from {place}`"',
+            'f"to end it: shardkv down --dir {folder}"',
+            'f"again: pytest {file}"',
+            'f"shardkv get {key}"',
+            '"run `shardkv serve " + file + "`"',
+            '"run `shardkv serve {}`".format(file)',
+            'command(f"ls {folder}")',
+            "shlex.join(words)",
+            "from shlex import quote",
+        )
     ),
     (no_registry_host, {"Makefile": "a:\n\tpip -i https://" + "pypi." + "org/x\n"}, "Makefile:2:"),
     (nothing_left_for_later, {"store/a.py": HEAD + "# TO" + "DO: later\n"}, "store/a.py:2:"),
