@@ -189,6 +189,6 @@ def test_a_restore_without_room_frees_it_and_no_leftover_stops_the_next(file, tm
 def test_a_folder_is_not_taken_for_a_cluster(file, tmp_path):
     assert "of a folder" in do("backup", tmp_path / "c", "--dir", tmp_path / "old")
     do("inspect", "export", tmp_path / "old", tmp_path / "e")
-    told = do("inspect", "import", tmp_path / "e", tmp_path / "new/server-0-0", code=1)
-    assert told.count("\n") == 1 and not (tmp_path / "new").exists()
+    told = do("inspect", "import", tmp_path / "e", tmp_path / "new/server-0-0")
+    assert [path.name for path in (tmp_path / "new").iterdir()] == ["server-0-0"]
     assert "shardkv backup --folder" in told and "upgrade" not in told
