@@ -235,7 +235,9 @@ def peer() -> None:
 
 
 def _peer_command(name: str, text: str, example: str) -> None:
-    @peer.command(name, help=f"{text}\n\n\b\nExample: shardkv peer {name} {example}\n--json: name, done.")
+    usage = f"shardkv peer {name} {example}"  # tidy: both are fixed texts
+
+    @peer.command(name, help=f"{text}\n\n\b\nExample: {usage}\n--json: name, done.")
     @click.argument("peer_name", metavar="NAME")
     @dir_option
     @json_option

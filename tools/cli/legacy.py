@@ -97,7 +97,8 @@ def _run_tests(name: str, words: list[str]) -> None:
     from shardkv.tools.cluster.fork_server import ROOT, child_environment
 
     if not (ROOT / "tests" / name / "__main__.py").exists():
-        fail(f"this command tests shardkv itself: run `python -m tests.{name}` in a checkout of it", UNREACHABLE)
+        instead = f"python -m tests.{name}"  # tidy: the name is one of ours
+        fail(f"this command tests shardkv itself: run `{instead}` in a checkout of it", UNREACHABLE)
     renamed = [option + equals + BUGS.get(value, value) for option, equals, value in (w.rpartition("=") for w in words)]
     # With -P, a folder `tests` in the working directory cannot hide ours.
     os.execve(sys.executable, [sys.executable, "-P", "-m", f"tests.{name}", *renamed], child_environment())

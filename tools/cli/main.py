@@ -70,7 +70,7 @@ class _Commands(WithOldCommands):
         """Refuse a command that cannot work here before it is loaded: that may fail already."""
         if args[0] in NEED_LINUX or sys.platform == "win32":
             try:
-                need_linux(f"`shardkv {args[0]}`")
+                need_linux(f"`shardkv {args[0]}`")  # tidy: it names the command, and is no advice
             except WrongSystem as error:
                 raise Failure(str(error), UNREACHABLE) from None
         return super().resolve_command(ctx, args)
