@@ -65,7 +65,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Register the markers."""
     config.addinivalue_line(
         "markers",
-        "sim_cluster_sweep(*peers_or_groups, points='*', most=100): run a test again for each crash of its simulated cluster",
+        "sim_cluster_sweep(*peers_or_groups, points='*', most=100, down_s=0): rerun a test for each crash of its cluster",
     )
     config.addinivalue_line(
         "markers", "sim_limit(seconds): how many virtual seconds a simulated test may take; --sim-limit overrides it"

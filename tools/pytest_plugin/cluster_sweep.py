@@ -21,8 +21,9 @@ if TYPE_CHECKING:
 
 NOT_TRIED = "no crash was tried"
 USAGE = (
-    'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100). It takes names of peers and '
-    "numbers of groups; `points` is a name or a list of names, and `most` is None or at least 1."
+    'Write the marker like sim_cluster_sweep("server-0-*", 1, points="move.*", most=100, down_s=0). '
+    "It takes names of peers and numbers of groups; `points` is a name or a list of names, "
+    "`most` is None or at least 1, and `down_s` is 0 or more."
 )
 
 
@@ -40,15 +41,25 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
         state.verdict = Verdict(NOT_TRIED, problem)
     elif item.get_closest_marker("sim_sweep") is not None:
         state.verdict = Verdict(NOT_TRIED, "sim_sweep and sim_cluster_sweep cannot be combined: write two tests.")
+    elif _is_stacked(item):
+        problem = "A test takes one sim_cluster_sweep. Give it several peers, groups and points, or write two tests."
+        state.verdict = Verdict(NOT_TRIED, problem)
     elif (sweep := _sweep_of(marker)) is None:
         state.verdict = Verdict(NOT_TRIED, USAGE)
     elif (crash := given(item.config, "--sim-crash")) is not None:
-        state.cluster_run, state.verdict = Run(Crash.parse(crash)), Verdict(f"only {crash} was tried, as asked for")
+        state.cluster_run = Run(Crash.parse(crash), down_s=sweep.down_s)
+        state.verdict = Verdict(f"only {crash} was tried, as asked for")
     elif given(item.config, "--sim-points") not in (None, "all"):
         state.cluster_run, state.verdict = Run(), Verdict(f"{NOT_TRIED}, as asked for")
     else:
         state.verdict = None  # of an earlier run of this item
         state.verdict = _swept(item, sweep)
+
+
+def _is_stacked(item: pytest.Item) -> bool:
+    """Whether two markers stand in one place. A test's own marker overrides that of its class or module, as usual."""
+    closest, *others = (node for node, _ in item.iter_markers_with_node("sim_cluster_sweep"))
+    return closest in others
 
 
 def _sweep_of(marker: Any) -> PointSweep | None:
@@ -57,13 +68,16 @@ def _sweep_of(marker: Any) -> PointSweep | None:
 
     points, most = marker.kwargs.get("points", "*"), marker.kwargs.get("most", MOST_CRASHES)
     points = points if isinstance(points, list | tuple) and points else [points]
+    down_s = marker.kwargs.get("down_s", 0)
     is_right = (
-        marker.kwargs.keys() <= {"points", "most"}
+        marker.kwargs.keys() <= {"points", "most", "down_s"}
+        and type(down_s) in (int, float)
+        and 0 <= down_s < float("inf")
         and all(type(target) in (str, int) for target in marker.args)
         and all(isinstance(point, str) for point in points)
         and (most is None or (type(most) is int and most > 0))
     )
-    return PointSweep(marker.args or ["server-*"], points, most) if is_right else None
+    return PointSweep(marker.args or ["server-*"], points, most, down_s) if is_right else None
 
 
 def _swept(item: pytest.Item, sweep: PointSweep) -> Verdict:

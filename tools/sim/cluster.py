@@ -42,7 +42,7 @@ from shardkv.raftlog.types import LEVEL
 from shardkv.tools.legacy.names import with_old_members
 from shardkv.tools.sim.crashable import CrashableGroups
 from shardkv.tools.sim.disk import SimWriter
-from shardkv.tools.sim.group import SimGroup, SimPeer, methods_of, server_name
+from shardkv.tools.sim.group import ON_READY, SimGroup, SimPeer, methods_of, server_name
 from shardkv.tools.sim.joined import sim_world_of
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.tcp import TOKENS, TcpDriver, TcpNetwork
@@ -323,6 +323,11 @@ class SimCluster(CrashableGroups):
         host = self._client_host()
         return ControllerClient(self._world.net.rpc(host), self.store._addresses, self._world.rng("control", host.name))
 
+    def sweep_from_here(self) -> None:
+        """Tell `sim_cluster_sweep` that the test so far was preparation: it crashes only at points after the last such call.
+        Without that marker, this does nothing."""
+        self._world._on_prepared()
+
     async def _set_up(self, controller: Controller) -> ShardConfig:
         """Start group 0 and group 1, and create the first configuration, in which group 1 has all shards."""
         self.store.start()
@@ -334,10 +339,6 @@ class SimCluster(CrashableGroups):
             grants = {role.name: Grant(role.name, TOKENS[role].verifier, role, 0) for role in (Role.READ, Role.WRITE)}
             await change_tokens(controller, lambda known: known.update(grants))
         return (await controller.current())[0]
-
-
-ON_READY: list[Callable[[SimCluster], None]] = []
-"""Called with each cluster that `start_cluster` returns. This is how a sweep finds the cluster of a test."""
 
 
 async def start_cluster(
@@ -363,5 +364,5 @@ async def start_cluster(
         await group.wait_leader()
     await cluster.controller_client().init({gid: cluster._servers(gid) for gid in cluster._groups})
     for tell in ON_READY:
-        tell(cluster)
+        tell(inner, cluster._raft_groups)
     return cluster

@@ -581,6 +581,10 @@ class SimGroup:
         return leader if followers >= self._membership.quorum else None
 
 
+ON_READY: list[Callable[[SimWorld, Callable[[], list[SimGroup]]], None]] = []
+"""Called when `start_group` or `start_cluster` returns. This is how a sweep finds the groups of a test."""
+
+
 def start_group(
     world: SimWorld | World, machine: Callable[[], StateMachine], peers: int = 3, *, gid: int = 1, **options: Any
 ) -> SimGroup:
@@ -588,4 +592,6 @@ def start_group(
     further arguments of `SimGroup`. The group begins at the newest level, as real peers do."""
     group = SimGroup(sim_world_of(world), gid, peers, machine, **{"level": LEVEL, **options})
     group.start()
+    for tell in ON_READY:
+        tell(group._world, lambda: [group])
     return group

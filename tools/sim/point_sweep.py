@@ -1,7 +1,7 @@
 """Sweeps a test of a simulated cluster: one run finds the named points that its peers reach, and one more run for each
 occurrence crashes there. The seed leads each run to the same occurrence, and `Run` checks that it did.
 
-Crashed peers start again in the same virtual instant, so a test never finds a peer down that it did not kill itself.
+By default, crashed peers restart in the same virtual instant, so a test never finds a peer down that it did not kill itself.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
-from shardkv.tools.sim.cluster import ON_READY, SimCluster
-from shardkv.tools.sim.group import SimGroup
+from shardkv.tools.sim.group import ON_READY, SimGroup
 from shardkv.tools.sim.points import kill_all, watching_all
+from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet.seeds import sub_rng
 from shardkv.tools.simnet.sweep import Ending
 
@@ -62,8 +62,8 @@ class Visit(NamedTuple):
 class Run:
     """One run of the test, with at most one crash. `expected` are the visits of the run without a crash."""
 
-    def __init__(self, crash: Crash | None = None, expected: Sequence[Visit] = ()) -> None:
-        self.crash, self._expected = crash, expected
+    def __init__(self, crash: Crash | None = None, expected: Sequence[Visit] = (), down_s: float = 0.0) -> None:
+        self.crash, self._expected, self._down_s = crash, expected, down_s
         self._reset()
 
     def _reset(self) -> None:
@@ -71,22 +71,32 @@ class Run:
         """None until the test starts a cluster."""
         self.visits: list[Visit] = []
         """Up to the crash."""
+        self.preparation = 0
+        """So many of the visits came before `sweep_from_here`."""
+        self.still_down: Callable[[], list[int]] = list
+        """The crashed peers that nobody has started again."""
         self._counts: Counter[tuple[str, str]] = Counter()
         self._crashed = False
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Follow the clusters that `start_cluster` returns inside the block."""
+        """Follow the groups that `start_cluster` and `start_group` start inside the block."""
         self._reset()
         with ExitStack() as stack:
 
-            def ready(cluster: SimCluster) -> None:
-                self.seed = cluster._world.seed
-                stack.enter_context(watching_all(cluster._raft_groups, self._seen))
+            def ready(world: SimWorld, groups: Callable[[], list[SimGroup]]) -> None:
+                self.seed, world._on_prepared = world.seed, self._prepared
+                stack.enter_context(watching_all(groups, self._seen))
 
             ON_READY.append(ready)
             stack.callback(ON_READY.remove, ready)
-            yield
+            try:
+                yield
+            finally:
+                self.still_down = self.still_down().copy  # so that a finished run does not keep its world in memory
+
+    def _prepared(self) -> None:
+        self.preparation = len(self.visits)
 
     def _seen(self, group: SimGroup, peer: int, point: str) -> None:
         world, name = group._world, group.names[peer]
@@ -98,8 +108,14 @@ class Run:
             self._crashed = True
             world.note(f"the sweep: {self.crash.in_words()}")
             victims = sorted({peer, *group.peers}) if self.crash.whole_group else [peer]
-            world._after_crash(lambda: group.start(*victims))
-            kill_all(group, victims, f"the sweep crashed it at {point}")
+            why = f"the sweep crashed it at {point}"
+            self.still_down = lambda: [one for one in victims if world._down.get(group.names[one]) == why]
+            world._after_crash(self._down_s, lambda: self._restart(group))
+            kill_all(group, victims, why)
+
+    def _restart(self, group: SimGroup) -> None:
+        if (peers := self.still_down()) and not group._world._nursery.cancel_scope.cancel_called:
+            group.start(*peers)
 
     def missed(self) -> str:
         """Why this run did not try its crash. Empty if it did."""
@@ -123,6 +139,7 @@ class PointSweep:
     targets: Sequence[Target]
     points: Sequence[str]
     most: int | None = MOST_CRASHES
+    down_s: float = 0.0
     most_failures: int | None = MOST_FAILURES
     failures: list[tuple[Run, Ending]] = field(default_factory=list)
     problem: str = ""
@@ -132,6 +149,8 @@ class PointSweep:
     _found: list[Crash] = field(default_factory=list)
     _tried: list[Crash] = field(default_factory=list)
     _skipped: int = 0
+    _not_restarted: int = 0
+    _has_preparation: bool = False
     _stopped: bool = False
 
     def run(self, test: Callable[[Run], Ending]) -> None:
@@ -140,10 +159,11 @@ class PointSweep:
         if self.first != Ending():
             return
         if first.seed is None:
-            self.problem = "The test starts no simulated cluster: call `await start_cluster(world)`."
+            self.problem = "The test starts no simulated cluster: call `await start_cluster(world)` or `start_group`."
             return
-        found = _crashes(first.visits, self.targets, self.points)
-        self.problem = self._unmatched(first.visits)
+        visits, self._has_preparation = first.visits[first.preparation :], first.preparation > 0
+        found = _crashes(visits, self.targets, self.points)
+        self.problem = self._unmatched(visits)
         if self.problem:
             return
         self._found = found
@@ -151,7 +171,7 @@ class PointSweep:
             if self.problem or len(self.failures) == self.most_failures:
                 self._stopped = True
                 return
-            run = Run(crash, first.visits)
+            run = Run(crash, first.visits, self.down_s)
             self._count(crash, run, test(run))
         if not self._tried:
             self.problem = self.problem or "The test skipped itself after every crash, so it checked none."
@@ -166,13 +186,16 @@ class PointSweep:
         self._tried.append(crash)
         if ending.error:
             self.failures.append((run, ending))
+        elif run.still_down():
+            self._not_restarted += 1
 
     def _unmatched(self, visits: Sequence[Visit]) -> str:
         """A target or a pattern that selects nothing is a mistake, even if the others select something."""
         for target in self.targets:
             if not _crashes(visits, [target], ["*"]):
                 busy = ", ".join(sorted({visit.peer for visit in visits})) or "none"
-                return f"No point is reached by {_named(target)} after `start_cluster`. Peers that reach one: {busy}."
+                since = "sweep_from_here" if self._has_preparation else "start_cluster"
+                return f"No point is reached by {_named(target)} after `{since}`. Peers that reach one: {busy}."
         choices = [(self.targets, [point]) for point in self.points] + [([one], self.points) for one in self.targets]
         for targets, points in choices:
             if not _crashes(visits, targets, points):
@@ -195,12 +218,14 @@ class PointSweep:
         tried, found = ({crash.point for crash in crashes} for crashes in (self._tried, self._found))
         kinds = sorted({point.partition(".")[0] for point in tried})
         parts = [
-            f"{len(self._tried)} of {len(self._found)} crashes of {' and '.join(map(_named, self.targets))}, "
-            f"at {len(tried)} of the {len(found)} points reached ({', '.join(kinds)})"
+            f"{len(self._tried)} of {len(self._found)} crashes of {', '.join(map(_named, self.targets))}, "
+            f"at {len(tried)} of {len(found)} points ({', '.join(kinds)})"
         ]
         parts += [f"limited to the points {', '.join(self.points)}"] if "*" not in self.points else []
-        parts += [f"the test fails after {len(self.failures)}"] if self.failures else []
-        parts += [f"it skips itself after {self._skipped} more"] if self._skipped else []
+        parts += ["only after sweep_from_here"] if self._has_preparation else []
+        parts += [f"{len(self.failures)} failed"] if self.failures else []
+        parts += [f"{self._not_restarted} ended before the restart"] if self._not_restarted else []
+        parts += [f"{self._skipped} more skipped by the test"] if self._skipped else []
         parts += ["stopped early"] if self._stopped else []
         return "; ".join([*parts, *([f"a sample of {self.most}"] if self.is_sample else [])])
 

@@ -70,6 +70,8 @@ class SimWorld:
         self._boots: dict[str, int] = {}
         self._starting: str | None = None
         """The peer whose start is running now."""
+        self._on_prepared: Callable[[], None] = lambda: None
+        """See `SimCluster.sweep_from_here`."""
         self._after_start: list[Callable[[], None]] = []
         self._down: dict[str, str] = {}
         """Why peers are down, by their names."""
@@ -145,10 +147,10 @@ class SimWorld:
         while self._after_start:
             self._after_start.pop()()
 
-    def _after_crash(self, act: Callable[[], None]) -> None:
-        """Call `act` in this virtual instant, as soon as the code of a peer that crashes now is off the stack."""
-        if self._starting is None:
-            self.net.later(0.0, act)
+    def _after_crash(self, delay_s: float, act: Callable[[], None]) -> None:
+        """Call `act` after a delay. With 0, that is as soon as the code of a peer that crashes now is off the stack."""
+        if delay_s or self._starting is None:
+            self.net.later(delay_s, act)
         else:
             self._after_start.append(act)
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.testing import SimCluster, Simulation, SimWorld, settle, start_cluster, start_group
 from shardkv.tools.sim.point_sweep import PointSweep, Run
 from shardkv.tools.simnet.sweep import Ending
 from tests.tools.installed import Install
@@ -24,7 +25,7 @@ def swept(sweep: PointSweep, body: Callable[[SimCluster], Awaitable[None]]) -> d
     async def main(world: SimWorld) -> list[int]:
         cluster = await start_cluster(world, ctrl_peers=1, groups=1, shards=1)
         await body(cluster)
-        return [cluster.group(1).peers[peer].node.status().boot for peer in range(3)]
+        return [peer.node.status().boot for _, peer in sorted(cluster.group(1).peers.items())]
 
     def test(run: Run) -> Ending:
         with run.watching():
@@ -56,6 +57,36 @@ def test_a_peer_or_its_group_crashes_at_each_occurrence_and_is_back_before_the_t
         "server-1-2:start.done:2:group": [2, 2, 4],
     }
     assert sweep.summary().startswith("4 of 4 crashes") and "limited to the points start.done" in sweep.summary()
+
+
+def test_the_preparation_is_left_out_and_a_missing_restart_is_reported() -> None:
+    async def body(cluster: SimCluster) -> None:
+        await restart_twice(cluster)
+        cluster.sweep_from_here()
+        await restart_twice(cluster)
+
+    sweep = PointSweep(["server-1-2"], ["start.done"], down_s=1)
+    assert swept(sweep, body) == {
+        "None": [1, 1, 5],
+        "server-1-2:start.done:3": [1, 1, 5],
+        "server-1-2:start.done:4": [1, 1],
+    }
+    assert sweep.summary().endswith("; only after sweep_from_here; 1 ended before the restart")
+
+
+def test_a_group_without_a_cluster_is_swept() -> None:
+    async def main(world: SimWorld) -> None:
+        await settle(group := start_group(world, KvMachine, 1))
+        starts.append(group.peers[0].node.status().boot)
+
+    def test(run: Run) -> Ending:
+        with run.watching():
+            Simulation(1, 60)(main)
+        return Ending()
+
+    starts: list[int] = []
+    PointSweep([1], ["save.*"], most=2).run(test)
+    assert starts == [1, 2, 2]
 
 
 def test_a_sample_has_each_point_and_is_called_a_sample() -> None:
@@ -96,8 +127,8 @@ from shardkv.testing import start_cluster
 
 sweep = pytest.mark.sim_cluster_sweep
 
-@sweep(1, points="reply")
-@pytest.mark.parametrize("deadline_s", [0.05, 30], ids=["hasty", "patient"])
+@sweep(1, points="reply", down_s=3)
+@pytest.mark.parametrize("deadline_s", [2, 30], ids=["hasty", "patient"])
 async def test_add(world, deadline_s):
     kv = (await start_cluster(world, ctrl_peers=1, groups=1, shards=1)).client()
     try:
@@ -111,6 +142,10 @@ async def test_no_cluster(world): ...
 
 @sweep
 def test_no_world(): ...
+
+@sweep(0)
+@sweep(1)
+async def test_stacked(world): ...
 
 @sweep(point="reply")
 async def test_typo(world): ...
@@ -128,10 +163,11 @@ def test_the_marker_finds_a_blind_retry_and_its_command_reproduces_it(installed:
 
     (tmp_path / "test_mine.py").write_text(TESTS)
     said = pytest_says("--strict-markers")
-    assert "5 failed, 1 passed" in said, said
+    assert "6 failed, 1 passed" in said, said
     assert re.search(r"test_add\[patient\]: (\d+) of \1 crashes of group 1", said), said
     for problem in ("starts no simulated cluster", "needs the fixture", "Write the marker like", "cannot be combined"):
         assert problem in said
+    assert "takes one sim_cluster_sweep" in said
     words = shlex.split(re.findall(r"pytest (.* --sim-crash \S+:group)\n", said)[0])
     said = pytest_says(*words)
     assert "assert 2 == 1" in said and "the sweep: the whole group crashes" in said and "1 failed" in said, said
