@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
 from random import Random
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 import trio
 
@@ -67,6 +67,9 @@ LINK_BYTES_MAX = 32 << 20
 """The most bytes that may wait for one peer. Further messages are dropped."""
 EARLY_BYTES_MAX = 256 << 10
 """The same while the connection is being made. The first vote or heartbeat must not be lost."""
+DIALS_AT_ONCE = 16
+"""The most connections that all clients in one event loop make to one address at a time. Hundreds of TLS handshakes would
+slow each other down until all time out, again and again."""
 UNREACHED_TOLD = 8
 """After so many failed attempts in a row (a few seconds) the problem is reported."""
 
@@ -487,6 +490,18 @@ if hasattr(os, "register_at_fork"):  # Windows has no fork
     os.register_at_fork(after_in_child=_let_go)
 
 
+_dialling = trio.lowlevel.RunVar["WeakValueDictionary[Address, trio.Semaphore]"]("dialling")
+
+
+def _dial_slot(address: Address) -> AbstractAsyncContextManager[object]:
+    """See `DIALS_AT_ONCE`. There is no limit in a simulation, where one loop runs many machines."""
+    if getattr(trio.lowlevel.current_clock(), "is_virtual", False):
+        return nullcontext()
+    if _dialling.get(None) is None:
+        _dialling.set(WeakValueDictionary())
+    return _dialling.get().setdefault(address, trio.Semaphore(DIALS_AT_ONCE))
+
+
 class TcpRpcClient:
     """See `RpcClient`. Use it as `async with TcpRpcClient() as rpc`. At the end of the block, calls without a reply
     fail.
@@ -641,7 +656,8 @@ class TcpRpcClient:
                     connection.heard(trio.current_time(), busy=False)
                 note = self._resolver.note_on(address[0])
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id_for(connection))
-                stream, welcome = await dial(address, hello, self._token, ips)
+                async with _dial_slot(address):
+                    stream, welcome = await dial(address, hello, self._token, ips)
                 cluster, connection.limits, connection.has_signs = welcome.cluster, welcome.limits, welcome.signs
                 self._cluster = self._cluster or cluster
                 why = "the connection was lost"

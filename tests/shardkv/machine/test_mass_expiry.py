@@ -63,6 +63,7 @@ def test_a_peer_that_remembers_where_to_start_does_the_same_as_one_that_does_not
     view.close()
 
 
+@pytest.mark.pure
 def test_an_expire_does_not_step_over_earlier_removals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiry, "EXPIRE_ROWS", 10)
     box, seen, not_deleted = group_of(2, expired=300), [], overlay._not_deleted
