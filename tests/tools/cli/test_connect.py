@@ -120,3 +120,14 @@ def manage(run: Operator, addresses: dict[str, str]) -> None:
     assert "no change" in run("ctrl cancel", code=2)
     assert "configuration 4" in run("ctrl rebuild", code=2)  # only the controllers know that number
     assert "verified" in run("backup", "file.backup")
+
+
+@pytest.mark.slow
+def test_a_peer_that_was_added_later_leads_to_the_present_members(used_cluster, monkeypatch) -> None:
+    monkeypatch.setenv("SHARDKV_DIR", str(used_cluster.folder))
+    addresses = used_cluster.local.addresses()
+    rows = map(json.loads, Operator(addresses["server-1-3"])("inspect info", "--json").splitlines())
+    assert [row["name"] for row in rows] == list(addresses)
+    with shardkv.connect_sync(addresses["server-1-3"]) as kv:
+        for key, (value, _) in used_cluster.values.items():
+            assert kv.get(key).value == value
