@@ -57,7 +57,7 @@ def powercut(
     \b
     Example: python -m tests.powercut store --states 500
     --json: an object per target: target seed planted steps candidates looked distinct recovered kinds covered seconds
-    recording failures; a failure has state wrong owed lost kept reproduce.
+    recording points complete failures; a failure has state wrong owed lost kept reproduce.
     Exit code 1 if a state fails, 3 if nothing can be recorded.
     """
     if plant == "list":

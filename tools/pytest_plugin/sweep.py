@@ -33,7 +33,7 @@ OWN_WORLD = (
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> None:
     """Play the sweep, and prepare the last play."""
-    marker = item.get_closest_marker("sim_sweep")
+    marker = _marker_of(item)
     if marker is None or item.config.getoption("setuponly", False):
         return
     if not uses(item, "world"):
@@ -47,6 +47,16 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
     else:
         verdict = _swept(item, marker)
     state_of(item).verdict = verdict
+
+
+def _marker_of(item: pytest.Item) -> Any:
+    """The closest marker. Several on one function, class or module count as one with all their hosts."""
+    found = list(item.iter_markers_with_node("sim_sweep"))
+    marks = [mark for node, mark in found if node is found[0][0]]
+    if len(marks) < 2:
+        return next(iter(marks), None)
+    hosts = [name for mark in marks for name in mark.args] if all(mark.args for mark in marks) else []
+    return pytest.mark.sim_sweep(*hosts, **{key: value for mark in marks[::-1] for key, value in mark.kwargs.items()})
 
 
 def _is_right(marker: Any) -> bool:
@@ -117,7 +127,7 @@ def _of_check_crashes() -> str:
     if len(calls) == 1:
         return str(calls[0][0])
     if partly := [summary for summary, is_whole in calls if not is_whole]:
-        return f"{len(calls)} sweeps, {len(partly)} of them incomplete; the last of these: {partly[-1]}"
+        return f"{len(calls)} sweeps, {len(partly)} of them failed or incomplete; the last of these: {partly[-1]}"
     return f"{len(calls)} sweeps, each of all points and disk states"
 
 

@@ -35,7 +35,7 @@ class _Playing:
 
     def __init__(self) -> None:
         self.summaries: deque[tuple[str, bool]] = deque(maxlen=100_000)
-        """What each `check_crashes` has tried, and whether that was all. The pytest plugin takes them out."""
+        """What each `check_crashes` has tried, and whether that was all and passed. The pytest plugin takes them out."""
 
 
 playing = _Playing()

@@ -55,6 +55,8 @@ def _keeps(host: Host, file: str, *others: str, writes: bool = True) -> None:
     if folder is not None:
         if folder is host._disk and (play := host._world._sweep) is not None:
             play.relative_paths.changed(host, place.path)
+            if above := folder.unsynced_folder(place.path):
+                host._moments.no_point(f"the loss of the unsynced folder {above}, because it holds a database")
         folder.trust([place_of(host, os.path.realpath(each)).path for each in ((file, *others) if writes else others)])
 
 
@@ -203,6 +205,7 @@ def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
         options["factory"] = _watched(options.get("factory", sqlite3.Connection))
     connection = call(*args, **options)
     if file := _pragma(connection, "database_list")[0][2]:
+        looks_at(host, file)  # its name may have been a URI
         name = os.fsdecode(args[0] if args else options["database"])
         _keeps(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)
     if host._disk is not None and hasattr(connection, "__dict__"):

@@ -169,6 +169,13 @@ class Folder:
         """Whether a database was opened here."""
         return bool(self._databases)
 
+    def unsynced_folder(self, path: str) -> str:
+        """A folder on the way to a path whose name a crash may lose. Empty if there is none."""
+        for above in list(map(str, Path(path).parents))[:-1]:
+            if (node := self.at(above)) is not None and not self._names.is_synced(*self._change(above, node)[:2]):
+                return above
+        return ""
+
     def trust(self, paths: list[str]) -> None:
         """A database keeps its files at these paths, its data in the first one. Opening it syncs nothing: data that a program
         has put there is at risk until the database writes to it."""

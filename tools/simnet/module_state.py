@@ -86,6 +86,8 @@ class ModuleState:
         """Those of the programs. They count as the user's own, even if they are installed."""
         self._variables: dict[str, _Variable] = {}
         self._told: set[str] = set()
+        self.caches: list[Any] = []
+        """The functions with `functools.cache` that the programs may call."""
         self.restart()
 
     def restart(self) -> None:
@@ -137,6 +139,8 @@ class ModuleState:
 
     def _inside(self, thing: Any) -> Iterable[Any]:
         kind = type(thing)
+        if kind is _lru_cache_wrapper and self._is_own(getattr(thing, "__module__", None)):
+            self.caches.append(thing)
         if kind is FunctionType:
             return self._of_function(thing)
         if issubclass(kind, type):

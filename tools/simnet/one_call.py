@@ -5,15 +5,19 @@ from __future__ import annotations
 import inspect
 import os
 import shutil
+import warnings
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import trio
 
 from shardkv.tools.simnet.current import NotSimulated, playing
 from shardkv.tools.simnet.host import Host, HostCrashed
+from shardkv.tools.simnet.module_state import ModuleState
 from shardkv.tools.simnet.play import Play
 from shardkv.tools.simnet.sweep import RUNS, Ending, Sweep
 from shardkv.tools.simnet.world import World
@@ -23,6 +27,10 @@ SHOWN = 3
 NO_CHANGE = (
     "check_crashes: the function changed no file in its current folder, so no power cut can harm it. "
     "Give it relative paths, or build them from Path.cwd() when it runs."
+)
+NOT_STRICT = "If that does no harm, `check_crashes(..., strict=False)` makes it a warning."
+FROM_MEMORY = (
+    "Let it read from the disk each time, with relative paths, and not from a cache or an object made earlier."
 )
 
 _kept: dict[tuple[str, str], str] = {}
@@ -44,7 +52,8 @@ def check_crashes(
     `setup` runs first. It is never crashed, and all that it writes is durable.
 
     `check` runs after the power cut, and is never crashed. Its argument, if it takes one, says whether `action` had
-    returned. It fails by raising an exception, or by returning `False`.
+    returned. It fails by raising an exception, or by returning `False`. Results other than `None` and booleans are a
+    `TypeError`.
 
     If there are more than `runs` states, a sample is tried. Returns a line that says what was tried; pytest prints it.
 
@@ -59,8 +68,15 @@ def check_crashes(
     if type(runs) is not int or runs < 1:
         raise ValueError(f"check_crashes: runs must be a whole number of at least 1, not {runs!r}")
     test, sweep = _Test(action, check, setup, strict), Sweep(most=None, runs=runs)
+    functions = ModuleState()
+    functions.watch(partial(_call, action, check, setup))
+    test.caches = functions.caches
     sweep.run(test.run)
-    playing.summaries.append((sweep.summary(), sweep.is_whole))
+    if test.doubt and not sweep.failures and not sweep.problem:
+        if strict:
+            raise NotSimulated(f"check_crashes: {test.doubt}. {FROM_MEMORY} {NOT_STRICT}")
+        warnings.warn(f"check_crashes: {test.doubt}", stacklevel=2)
+    playing.summaries.append((sweep.summary(), sweep.is_whole and not sweep.failures))
     if sweep.problem:
         raise AssertionError(sweep.problem)
     if not sweep.failures:
@@ -84,12 +100,30 @@ class _Test:
     returned: bool = False
     error: BaseException | None = None
     """What the check of the latest run has raised."""
+    caches: list[Any] = field(default_factory=list)
+    first_looks: Counter[str] = field(default_factory=Counter)
+    """What the check has looked at in the run without a cut."""
+    has_looked: bool = False
+    cached: str = ""
+
+    @property
+    def doubt(self) -> str:
+        """Why the check may pass whatever is on the disk."""
+        if not self.has_looked:
+            return "the check never looked at a file in its current folder"
+        return self.cached and f"the check read {self.cached!r} in its first run, and less often in an equal later one"
+
+    def _clear_caches(self) -> None:
+        """As in a new process."""
+        for function in self.caches:
+            function.cache_clear()
 
     def run(self, play: Play) -> Ending:
         __tracebackhide__ = True
         world = World()
         play.attach(world)
         world.strict, self.returned, self.error = self.strict, False, None
+        self._clear_caches()
         try:
             world.run(self._main, world.host("program"), play)
             ending = Ending() if self.error is None else Ending.of(self.error)
@@ -97,7 +131,9 @@ class _Test:
                 _keep(world, ending)
         except NotSimulated as error:
             if error._is_doubt:
-                error.add_note("If that does no harm, `check_crashes(..., strict=False)` makes it a warning.")
+                if "is still there" in str(error):
+                    error.add_note("To tell the check what was acknowledged, use a list that is local to the test.")
+                error.add_note(NOT_STRICT)
             elif "powercut" not in str(error):
                 error.add_note("`shardkv powercut` tests a real process, which may have threads and child processes.")
             raise
@@ -136,9 +172,13 @@ class _Test:
 
     async def _check(self, host: Host, play: Play) -> None:
         __tracebackhide__ = True
-        arguments = [self.returned] if inspect.signature(self.check).parameters else []
+        first = list(inspect.signature(self.check).parameters.values())[:1]
+        arguments = [self.returned for one in first if one.default is one.empty or isinstance(one.default, bool | None)]
+        result, looks = None, Counter[str]()
+        play.relative_paths.looks = looks
+        self._clear_caches()
         try:
-            if await host.run(_call, self.check, *arguments) is False:
+            if (result := await host.run(_call, self.check, *arguments)) is False:
                 raise AssertionError("the check returned False")
         except BaseException as error:  # tidy: `pytest.fail` raises no `Exception`
             if not _is_failure(error):
@@ -149,6 +189,14 @@ class _Test:
             self.error = error
         finally:
             host._handles.close_databases()
+        if not isinstance(result, bool | None):
+            raise TypeError(f"check_crashes: the check returned {result!r:.60}: use `assert`, or return True or False")
+        self.has_looked |= bool(looks)
+        del looks[""]  # an import may look at the folder itself
+        if not play.cuts:
+            self.first_looks = looks
+        elif self.returned and not any(crash.result for crash in play.crashes):
+            self.cached = next(iter(self.first_looks - looks), self.cached)
 
 
 async def _call(function: Callable[..., Any], *args: Any) -> Any:

@@ -25,7 +25,7 @@ def real(function: Any) -> Any:
     return copy_of(function) if isinstance(function, BuiltinFunctionType) else function
 
 
-_open, _close = real(os.open), real(os.close)
+_open, _close, _readlink = real(os.open), real(os.close), real(os.readlink)
 
 
 class Place(NamedTuple):
@@ -36,7 +36,7 @@ class Place(NamedTuple):
 
 
 def _path_of(fd: int) -> str:
-    return os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115  # ten times as fast
+    return str(_readlink(f"/proc/self/fd/{fd}"))
 
 
 def _whole(path: Any, folder_fd: int | None) -> str:
@@ -49,7 +49,7 @@ def _whole(path: Any, folder_fd: int | None) -> str:
         if name in (".", ".."):
             above, slash, name = text, "/", ""
         if not slash and folder_fd is None:
-            return f"{os.getcwd()}/{name}"  # noqa: PTH109  # the same
+            return f"{os.getcwd()}/{name}"  # noqa: PTH109  # ten times as fast
         fd = _open(above or slash or ".", os.O_PATH | os.O_DIRECTORY, dir_fd=folder_fd)
         try:
             return f"{_path_of(fd).rstrip('/')}/{name}".rstrip("/")

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shardkv.tools.simnet.places import place_of
 from shardkv.tools.simnet.standins import answers_for
 
 if TYPE_CHECKING:
@@ -21,6 +24,8 @@ class RelativePaths:
         """The top-level names in hosts' folders at or below which programs have changed something, each with its host."""
         self.of_the_test: set[str] = set()
         """The whole paths of the real files that the test has written."""
+        self.looks: Counter[str] | None = None
+        """If set, it counts how often programs look at each path in their folders."""
 
     def changed(self, host: Host, *paths: str) -> None:
         """A program changes these paths in its folder."""
@@ -31,7 +36,11 @@ def looks_at(host: Host, path: Any, folder_fd: int | None = None, *, lists: bool
     """Code on this host is about to read or list this path, or to see whether it exists."""
     __tracebackhide__ = True
     world = host._world
-    if host is not world.here or (play := world._sweep) is None or folder_fd is not None:
+    if (play := world._sweep) is None:
+        return
+    if (looks := play.relative_paths.looks) is not None and (place := place_of(host, path, folder_fd)).folder:
+        looks[place.path] += 1
+    if host is not world.here or folder_fd is not None:
         return
     name = ""
     with suppress(TypeError):
@@ -43,7 +52,7 @@ def looks_at(host: Host, path: Any, folder_fd: int | None = None, *, lists: bool
         owner = known.of_hosts.get(name.partition("/")[0])
     if owner is None:
         return
-    if (whole := os.path.realpath(name)).startswith(f"{world._folder}/"):
+    if (whole := os.path.realpath(Path(name).absolute())).startswith(f"{world._folder}/"):
         return
     if name != "." and os.path.lexists(whole) and whole not in known.of_the_test:  # it may hold the expected result
         play.gaps.add(f"{name!r} of {owner}, where the test reads {name!r} of its own current folder")
@@ -62,5 +71,5 @@ def _asks(host: Host, call: Callable[..., Any], path: Any, *args: Any, **options
     return call(path, *args, **options)
 
 
-answers_for(os.stat, _asks)
-answers_for(os.access, _asks)
+for _function in (os.stat, os.lstat, os.access, os.readlink):
+    answers_for(_function, _asks)

@@ -201,6 +201,8 @@ def test_a_limit_of_the_model_is_named(limit, monkeypatch) -> None:
 
     monkeypatch.setattr(f"shardkv.tools.simnet.{limit}", int("VERSIONS" in limit))
     summary = check_crashes(
-        program, setup=lambda: [Path(name).write_text("0") for name in (*"abc", "log")], check=lambda: None
+        program,
+        setup=lambda: [Path(name).write_text("0") for name in (*"abc", "log")],
+        check=lambda: Path("log").exists(),
     )
     assert "all " not in summary and "not tried: some states of very many" in summary

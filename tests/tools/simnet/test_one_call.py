@@ -10,7 +10,7 @@ import sqlite3
 import tempfile
 import threading
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import pytest
@@ -110,10 +110,45 @@ def test_other_ways_to_fail_count() -> None:
         assert Path("note").read_text()
 
     assert "returned False" in failure_of(overwrite, check=lambda: Path("note").read_text() != "")
-    assert "Failed: empty" in failure_of(overwrite, check=lambda: Path("note").read_text() or pytest.fail("empty"))
+    assert "Failed: empty" in failure_of(
+        overwrite, check=lambda: Path("note").read_text() != "" or pytest.fail("empty")
+    )
     assert "after a power cut" in failure_of(overwrite, check=later)
     with pytest.raises(pytest.skip.Exception):
-        sweep_of(overwrite, check=lambda: Path("note").read_text() or pytest.skip())
+        sweep_of(overwrite, check=lambda: Path("note").read_text() != "" or pytest.skip())
+
+
+@cache
+def cached_note():
+    return Path("note").read_text()
+
+
+def test_a_check_that_would_pass_on_any_disk_does_not() -> None:
+    overwrite, memory = partial(Path("note").write_text, "new"), {}
+
+    def remembering():
+        if Path("note").exists() and not memory:
+            memory["note"] = Path("note").read_text()
+        assert memory["note"]
+
+    assert "returned False" in failure_of(overwrite, check=lambda right=("old", "new"): cached_note() in right)
+    with pytest.raises(NotSimulated, match="read 'note' in its first run"):
+        sweep_of(overwrite, check=remembering)
+    with pytest.raises(NotSimulated, match="never looked at a file"):
+        sweep_of(overwrite, check=lambda: memory["note"] == "new")
+    with pytest.raises(TypeError, match="the check returned 3: use `assert`"):
+        sweep_of(overwrite, check=lambda: Path("note").stat().st_size)
+
+
+def test_an_unsynced_folder_of_a_database_is_named() -> None:
+    def create(sync):
+        Path("data").mkdir()
+        sync()
+        sqlite3.connect("data/db").close()
+
+    for sync in (os.sync, tuple):
+        summary = sweep_of(partial(create, sync), check=lambda: Path("note").exists())
+        assert ("not tried: the loss of the unsynced folder data" in summary) == (sync is tuple)
 
 
 def test_a_function_that_catches_its_crash_has_not_returned() -> None:

@@ -337,6 +337,13 @@ def test_differs(world):
 async def test_wrong_marker(left):
     pass
 
+@pytest.mark.sim_sweep("b")
+@pytest.mark.sim_sweep("a")
+async def test_two_markers(world):
+    with contextlib.suppress(HostCrashed):
+        await world.host("a").run(os.sync)
+        await world.host("b").run(os.sync)
+
 def test_own_world():
     world = World()
     world.run(world.host("a").run, write)
@@ -351,7 +358,7 @@ THREADS = "\ndef executor():\n    import concurrent.futures\n    return concurre
 def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     said = suite(tmp_path, SUITE, "-n", "1", "--shrink")
-    assert "6 failed, 2 passed, 1 skipped, 1 xfailed in" in said, said
+    assert "6 failed, 3 passed, 1 skipped, 1 xfailed in" in said, said
     for line in (
         "test_passes[any]: 3 of 3 points of a, 8 disk states; not tried: whether the last changes of a are durable",
         "test_fails: 3 of 3 points of a, 8 disk states; the test fails at 2 points;",
@@ -359,6 +366,7 @@ def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
         "A failure at a crash point is not shrunk",
         "test_fails_anyway: no point was tried: the test fails before any crash of the sweep\n",
         "test_skips_a_point: 1 of 3 points of a, 6 disk states, in 8 runs; it skips itself at 2;",
+        "test_two_markers: 2 of 2 points of a, b, all 2 disk states\n",
         "test_differs: 0 of 3 points",
         "The run for point 1 differs from the first one before that point.",
         'The marker is sim_sweep("host"',
