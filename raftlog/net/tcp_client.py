@@ -497,9 +497,9 @@ def _dial_slot(address: Address) -> AbstractAsyncContextManager[object]:
     """See `DIALS_AT_ONCE`. There is no limit in a simulation, where one loop runs many machines."""
     if getattr(trio.lowlevel.current_clock(), "is_virtual", False):
         return nullcontext()
-    if _dialling.get(None) is None:
-        _dialling.set(WeakValueDictionary())
-    return _dialling.get().setdefault(address, trio.Semaphore(DIALS_AT_ONCE))
+    slots = _dialling.get(WeakValueDictionary())
+    _dialling.set(slots)
+    return slots.setdefault(address, trio.Semaphore(DIALS_AT_ONCE))
 
 
 class TcpRpcClient:
