@@ -3,8 +3,8 @@
 **The rule**: a write waits for those of its thread that are still in the loop. There are such writes only after Ctrl-C, or
 if a signal handler or a finalizer writes. Nobody waits for a write that its paused caller has not sent yet.
 
-**One exception**: a write does not wait for a running `put_many` that has none of its keys, because that can take longer than
-any deadline.
+**One exception**: a running `put_many` can take longer than any deadline. A write that has none of its keys waits for it only
+for a part of its deadline, and then goes first.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ from shardkv.client.loop import now
 from shardkv.errors import Unavailable
 
 T = TypeVar("T")
+
+BULK_WAIT = 0.5
+"""That part. The rest is for the write itself, which queues behind the rows that are under way."""
 
 
 class WriteOrder:
@@ -73,6 +76,10 @@ class _Write:
 
     async def _wait(self, deadline: float) -> None:
         await trio.lowlevel.checkpoint()  # the tasks of one turn begin in any order
+        with trio.move_on_after(max(0.0, deadline - trio.current_time()) * BULK_WAIT):
+            for write in self._earlier:
+                if write._has_begun:
+                    await write._ended.wait()
         with trio.move_on_at(deadline):
             for write in self._earlier:
                 if write._has_begun and not (write.may_be_passed and set(self._keys).isdisjoint(write._keys)):

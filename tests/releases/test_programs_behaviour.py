@@ -6,15 +6,18 @@ import gc
 import json
 from collections.abc import Callable
 from contextlib import ExitStack
+from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 import shardkv
 from shardkv import txn
+from shardkv.client.write_order import _Write
 from shardkv.store.directory import has_owner
 from shardkv.testing import SimpleMachine, World, start_group
 from tests.releases.stored import call
@@ -79,7 +82,9 @@ WRITES = {
 
 
 @pytest.mark.parametrize("how", WRITES)
-def test_a_handler_waits_for_a_put_many_only_if_they_share_a_key(tmp_path: Path, how: str) -> None:
+def test_a_handler_passes_a_long_put_many_unless_they_share_a_key(tmp_path: Path, how: str, monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.client.write_order.BULK_WAIT", 0.001)
+
     def handler() -> None:
         WRITES[how](kv, "other", 30)
         with pytest.raises(shardkv.Unavailable, match="this thread has interrupted"):
@@ -89,6 +94,25 @@ def test_a_handler_waits_for_a_put_many_only_if_they_share_a_key(tmp_path: Path,
     with shardkv.open_sync(tmp_path) as kv:
         during_a_load(kv, handler)
         assert kv.get("loaded").value == b"by the load"
+
+
+@pytest.mark.parametrize("deadline_s", [None, 600])
+def test_a_handler_comes_after_a_put_many_that_ends_in_time(deadline_s: float | None) -> None:
+    async def write(name: str, seconds: float) -> None:
+        await trio.sleep(seconds)
+        order.append(name)
+
+    async def main() -> None:
+        unfinished = set()
+        unfinished.add(load := _Write(unfinished, [b"loaded"], True))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(load.run, inf, lambda: write("load", 200))
+            await trio.sleep(1)
+            await _Write(unfinished, [b"other"], False).run(deadline_s or inf, lambda: write("handler", 0))
+
+    order = []
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert order == ["load", "handler"]
 
 
 # --- small uses ------------------------------------------------------------------------------------------------------
