@@ -64,6 +64,13 @@ class Denied(TurnedAway):
     """The server does not accept this client's token, or wants one; it took nothing."""
 
 
+class Unresolved(CallFailed):
+    """The DNS lookup of the server's host name has failed, or has not ended. Nothing was sent."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, sent=False)
+
+
 class TooLong(CallFailed):
     """The request is longer than the protocol or this server's settings allow. It was not sent."""
 

@@ -61,6 +61,10 @@ class Resolver:
             )
         return name.ips
 
+    def has_failed(self, host: str) -> bool:
+        """Whether the last lookup of this name has failed."""
+        return host in self._names and bool(self._names[host].failure)
+
     def note_on(self, host: str) -> str:
         """What to append to an error if the host's address may be outdated; otherwise ""."""
         name = self._names.get(host)

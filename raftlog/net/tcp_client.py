@@ -33,6 +33,7 @@ from shardkv.raftlog.net.base import (
     StillOut,
     TooLong,
     TurnedAway,
+    Unresolved,
     Untrusted,
     WrongServer,
     contained,
@@ -327,6 +328,8 @@ class _Connection:
         self.why = ""
         """Why it is closed."""
         self.is_resolving = False
+        self.waits_for_dns = False
+        """Timeouts begin after the lookup. This is for questions about one peer, which no other peer can answer."""
         self.forked = False
         """This process was forked after the connection was made."""
         self.stream: Stream | None = None
@@ -416,7 +419,7 @@ class _Connection:
         for number, call in [(number, call) for number, call in self.calls.items() if call.deadline <= now]:
             unsent = number in self.unsent
             until = self._heard + call.timeout_s if unsent else self._busy + max(call.timeout_s, MOVING_S)
-            if self.is_resolving and self.gid is None:  # a question about this very peer: no other one can answer it
+            if self.is_resolving and self.waits_for_dns:
                 until = now + call.timeout_s
             if until > now and not call.firm:
                 call.deadline = until
@@ -429,7 +432,7 @@ class _Connection:
                 call.end(None, StillOut(text, partial(self._wait, self, number, call)))
                 continue
             self.drop(number)
-            call.end(None, CallFailed(text, sent=not unsent))
+            call.end(None, Unresolved(text) if self.is_resolving else CallFailed(text, sent=not unsent))
         return min((call.deadline for call in self.calls.values()), default=float("inf"))
 
     def heard(self, now: float, *, busy: bool) -> None:
@@ -650,9 +653,10 @@ class TcpRpcClient:
             with connection.scope:
                 address = parse_address(self._routes.get(connection.address, connection.address))
                 connection.is_resolving = True
+                connection.waits_for_dns = connection.gid is None and not self._resolver.has_failed(address[0])
                 ips = await self._resolver.resolve(address[0])
                 connection.is_resolving = False
-                if connection.gid is None:  # see `end_late`
+                if connection.waits_for_dns:
                     connection.heard(trio.current_time(), busy=False)
                 note = self._resolver.note_on(address[0])
                 hello = Hello(Kind.CLIENT, self._cluster, connection.gid, signs=True, client=self._id_for(connection))
@@ -673,6 +677,7 @@ class TcpRpcClient:
             why, failure = str(error), Untrusted
         except (OSError, ValueError) as error:
             why = (str(error) or type(error).__name__) + note
+            failure = Unresolved if connection.is_resolving else None
         except Exception as error:  # tidy: the calls of this connection are told, and the next one makes a new one
             why = f"the connection has failed: {error!r}"
             raise

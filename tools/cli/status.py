@@ -92,7 +92,7 @@ def _lines(health: Health) -> Iterator[str]:
             role, term, version = (row.get(key, "") for key in ("role", "term", "version"))
             role = "learner" if row["peer"] in group.learners else role
             yield f"{row['name']:<12} {state_word(row):<7} {role:<9} {term:>5} {applied:>10}  {version:<7}  {row['address']}"
-            waits = health.empty.get(row["name"], "")
+            waits = health.empty.get(row["name"]) or health.unresolved.get(row["address"], "")
             for warning in (*group.problems.get(row["peer"], {}).values(), waits, *_warnings(row)):
                 yield from wrapped(warning, 78, "    ", "    ")
     yield ""

@@ -32,7 +32,8 @@ def why_killed(number: int, reader: str = "the reader") -> tuple[str, int]:
     """The message and the exit code after this signal has ended a reader."""
     name = signal.Signals(number).name
     if number in _SENT_BY_OTHERS:
-        return f"something killed {reader} with {name}, perhaps for lack of memory", UNREACHABLE
+        hint = ", perhaps for lack of memory" if number == signal.SIGKILL else ""
+        return f"something killed {reader} with {name}{hint}", UNREACHABLE
     return f"reading it killed {reader} with {name}: it is damaged", NEGATIVE
 
 

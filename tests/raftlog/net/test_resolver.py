@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from shardkv.raftlog.net.access import Role
-from shardkv.raftlog.net.base import CallFailed
+from shardkv.raftlog.net.base import CallFailed, Unresolved
 from shardkv.raftlog.net.resolver import FALLBACK_S, LOOKUP_S, Resolver, connect_to_any
 from shardkv.raftlog.net.tcp_client import TcpRpcClient, TcpTransport
 from shardkv.raftlog.net.tcp_server import TcpServer
@@ -56,6 +56,14 @@ async def test_calls_share_a_slow_lookup_and_say_that_they_wait_for_it(world, dn
         assert await call(timeout_s=1) == "here"  # `status` asks like this, and waits for the lookup
         assert await call(gid=GID) == "here"
     assert dns.lookups == 1
+
+
+async def test_a_name_whose_lookup_has_failed_delays_no_further_question(world, dns):
+    dns.delay_s, dns.error = 8, socket.EAI_AGAIN
+    async with TcpRpcClient() as rpc:
+        for limit_s in (9, 2):
+            with trio.fail_after(limit_s), pytest.raises(Unresolved, match="DNS"):
+                await rpc.call("server:7000", 1, [], timeout_s=1)
 
 
 async def test_an_error_says_that_the_address_may_be_outdated(world, dns):

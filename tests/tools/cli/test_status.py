@@ -15,6 +15,7 @@ from shardkv.client.router import Routing
 from shardkv.errors import Refused
 from shardkv.peer.status import PATIENCE_S, WRITES_LOST
 from shardkv.places import split_name
+from shardkv.raftlog.net.base import Unresolved
 from shardkv.tools.cli import common
 from shardkv.tools.cli import status as command
 from shardkv.tools.cluster.files.settings import GroupSpec, Manifest, write_manifest
@@ -350,3 +351,14 @@ def test_a_long_command_can_be_pasted_whatever_its_folder_is_called(name):
     printed = command._for_a_shell(step.commands[0]).replace("$ shardkv", "printf '%s|'", 1)
     words = subprocess.run(["sh", "-c", printed], capture_output=True, text=True, check=True).stdout
     assert words == f"recover|2|--from|{folder}/old|--dir|{folder}|" and printed.count("\\\n") == 2
+
+
+def test_a_peer_whose_name_cannot_be_looked_up_is_shown_with_that_reason(status):
+    class WithoutName(Peers):
+        async def call(self, to, *args, **options):
+            if to == address(1, 1):
+                raise Unresolved("the DNS lookup failed")
+            return await super().call(to, *args, **options)
+
+    told = status(WithoutName(THREE))
+    assert told.problems == {(1, 1): ["silent"]} and "the DNS lookup failed" in told.text

@@ -187,6 +187,8 @@ class Health:
     """Why each peer without a disk waits, by its name."""
     unreadable: dict[int, str] = field(default_factory=dict)
     """Those of the `unserved` shards that a group serves, but that a client cannot read; with its error."""
+    unresolved: dict[str, str] = field(default_factory=dict)
+    """By address: why its DNS lookup has failed."""
 
     @property
     def rows(self) -> list[PeerRow]:

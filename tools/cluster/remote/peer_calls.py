@@ -17,7 +17,7 @@ from shardkv.errors import Refused
 from shardkv.peer.status import EmptyPeer, PeerStatus, decode_status, empty_peer_in
 from shardkv.places import peer_name
 from shardkv.protocol import Method
-from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway
+from shardkv.raftlog.net.base import CallFailed, Denied, RpcClient, TurnedAway, Unresolved
 
 if TYPE_CHECKING:
     from shardkv.ctrler.api import ControllerClient
@@ -163,10 +163,12 @@ async def peer_statuses(
     empty: dict[str, EmptyPeer] | None = None,
     *,
     held: bool = False,
+    unresolved: dict[str, str] | None = None,
 ) -> dict[str, PeerStatus]:
     """The state of each peer that answers, by name. If a handshake is refused, by either side, the reason is
     put into `denied`. Raises `Denied` if that happens and no peer answers. A peer without a disk counts as one that does
-    not; what it says is put into `empty`. With `held`, a peer may leave out absent shards (`with_absent`)."""
+    not; what it says is put into `empty`. Failed DNS lookups are put into `unresolved`.
+    With `held`, a peer may leave out absent shards (`with_absent`)."""
     found: dict[str, PeerStatus] = {}
     reasons = {} if denied is None else denied
 
@@ -179,6 +181,8 @@ async def peer_statuses(
         except CallFailed as failed:
             if isinstance(failed, _IsEmpty) and empty is not None:
                 empty[name] = failed.peer
+            elif isinstance(failed, Unresolved) and unresolved is not None:
+                unresolved[name] = str(failed)
 
     async with trio.open_nursery() as nursery:
         for name, address in addresses.items():

@@ -62,6 +62,8 @@ class Search:
         """All groups that anybody names."""
         self._asked = {*known.paused, *known.elsewhere}
         self._denied: dict[str, str] = {}
+        self.unresolved: dict[str, str] = {}
+        """By address: why its DNS lookup has failed."""
         self.answers: dict[int, dict[int, tuple[str, PeerStatus]]] = {}
         """By group and number, as the peers name themselves; each with the address where it has answered."""
         self._named: dict[int, Sequence[str]] = {}
@@ -88,7 +90,9 @@ class Search:
         if not (self.answers or self.empty) and self._denied:
             raise Denied(next(iter(self._denied.values())))
         if not self.gids:
-            raise Unavailable(f"no peer answers at {', '.join(self._known.seeds)}")
+            raise Unavailable(
+                f"no peer answers at {', '.join(self.unresolved.get(at, at) for at in self._known.seeds)}"
+            )
 
     async def _ask(self, addresses: Iterable[str]) -> bool:
         """Ask at those that are new. Returns whether there were any."""
@@ -97,7 +101,9 @@ class Search:
         denied: dict[str, str] = {}
         empty: dict[str, EmptyPeer] = {}
         with suppress(Denied):
-            statuses = await peer_statuses(self._rpc, new, PROBE_S, denied, empty, held=self._quick)
+            statuses = await peer_statuses(
+                self._rpc, new, PROBE_S, denied, empty, held=self._quick, unresolved=self.unresolved
+            )
             for address, status in statuses.items():
                 self._cluster = self._cluster or status["cluster"]
                 if status["cluster"] == self._cluster:  # another cluster may have got an old address

@@ -144,6 +144,7 @@ async def _round(cluster: RunningCluster, situation: Situation, goals: Mapping[i
     unused = frozenset(gid for gid in idle if not groups[gid].members or (gid in silent and (known or gid in retired)))
     health = Health(groups, routing, {} if routing is None else unserved_shards(routing, groups), unused)
     health = replace(health, empty={peer_name(*peer): one.why for peer, (_, one) in sorted(found.empty.items())})
+    health = replace(health, unresolved=found.unresolved)
     return replace(health, steps=unfinished(_completed(situation, health, retired, found.old)))
 
 
