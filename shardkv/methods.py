@@ -189,6 +189,7 @@ _PEER = number(0, MAX_PEER, "a peer")
 _WATCH = each(
     checked_shard, _key, typed(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
 )
+_LOCK_TURN = each(_key, _ticket, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,"))
 _SCAN = each(checked_shard, _bound, optional(_bound), number(1, MAX_INT - 1, "the limit of a scan"), _page_bytes)
 _READ_SHARD = each(checked_shard, checked_num, lambda after: checked_position(_short(after)), _page_bytes)
 _BACKUP_PAGE = each(_ticket, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes)
@@ -205,7 +206,7 @@ METHODS: Methods = {
     Method.TICK: Row(Role.READ, Way.READ, each(checked_shard)),
     Method.CHANGES: Row(Role.READ, Way.READ, _WATCH),
     Method.WATCH: Row(Role.READ, Way.WATCH, _WATCH),
-    Method.LOCK_TURN: Row(Role.WRITE, Way.WATCH, each(_key, _ticket, number(0, len(Turn) - 1, "`what`"))),
+    Method.LOCK_TURN: Row(Role.WRITE, Way.WATCH, _LOCK_TURN),
     Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, _held),
     Method.IDENTITY: Row(Role.PEER, Way.READ_ANYWHERE, each()),
     Method.READ_SHARD: Row(Role.PEER, Way.READ_ANYWHERE, _READ_SHARD),

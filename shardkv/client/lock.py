@@ -252,8 +252,9 @@ class Holds(set["_Hold"]):
 class _Place:
     """A waiter's place in the leader's queue. `value` is what it will write into the key. It runs in the client's loop."""
 
-    def __init__(self, client: LockClient, key: bytes, value: bytes) -> None:
+    def __init__(self, client: LockClient, key: bytes, value: bytes, give_up_at: float = inf) -> None:
         self._client = client
+        self._give_up_at = give_up_at
         self._key = key
         self._value = value
         self._is_answered = False
@@ -265,14 +266,14 @@ class _Place:
         reply = await self._send(Turn.ASK, self._client.deadline_s)
         return read_result(reply, number_of) if reply.code is Code.OK else None
 
-    async def wait(self, ahead: int, give_up_at: float) -> bool:
+    async def wait(self, ahead: int) -> bool:
         """Wait for the turn. False if the leader or the shard is gone: then `ask` again."""
-        router, args = self._client._router, [self._key, self._value, int(Turn.WAIT)]
+        router = self._client._router
         self._is_answered = True
         while ahead and (group := router.group(router.shard_of(self._key), ahead=False)) is not None:
             # At its deadline the caller must know whether the group is silent.
-            quiet_until = min(trio.current_time() + (ahead - 1) * QUIET_S, give_up_at - SILENT_S - 2 * LOOK_S)
-            reply = None
+            quiet_until = min(trio.current_time() + (ahead - 1) * QUIET_S, self._give_up_at - SILENT_S - 2 * LOOK_S)
+            args, reply = self._arguments(Turn.WAIT), None
             with self._client._lookouts.waiting_at(group, quiet_until):
                 reply = (await group.attempt(Method.LOCK_TURN, args, LOCK_WAIT_S + SILENT_S, late_s=LOOK_S)).reply
             if reply is None or code_in(reply) is not Code.OK:
@@ -289,8 +290,12 @@ class _Place:
         with suppress(KvError, RuntimeError):  # the client may be closed
             await self._send(Turn.LEAVE, LEAVE_S)
 
+    def _arguments(self, what: Turn) -> list[Any]:
+        left_s = min(max(self._give_up_at - trio.current_time(), 0), 2 * LOCK_WAIT_S)  # it asks again before that
+        return [self._key, self._value, int(what), int(left_s * 1000)]
+
     async def _send(self, what: Turn, deadline_s: float | None) -> Reply:
-        args = [self._key, self._value, int(what)]
+        args = self._arguments(what)
         return await self._client._read(Method.LOCK_TURN, args, self._key, deadline_s, ask_again_s=LATE_S)
 
 
@@ -465,11 +470,11 @@ class _Hold:
 
     async def _wait_in_queue(self) -> None:
         """Return when it is this waiter's turn, or without a `_place` if there is no queue."""
-        place = self._place = _Place(self._client, self._key, self._value)
+        place = self._place = _Place(self._client, self._key, self._value, self.give_up_at)
         while ahead := await place.ask():
             self._news.held_at = trio.current_time()
             with self._waiting(place):
-                if await place.wait(ahead, self.give_up_at):
+                if await place.wait(ahead):
                     return
             await trio.sleep(RETRY_S)
         if ahead is None:

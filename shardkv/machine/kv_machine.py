@@ -271,7 +271,8 @@ class VersionedMachine:
             if more:
                 self._alarm_view, self._next_expiry_ms = txn, 0
             return dumps([int(Code.OK), more])
-        self._starts = None, {}
+        for scope in [scope for scope in self._starts[1] if scope.startswith(u16(found.shard))]:
+            del self._starts[1][scope]
         reply = self.control(txn, found, at.time_ms)
         if self.watchers is not None:
             self.watchers.look_again(found.shard)

@@ -2,7 +2,8 @@
 
 When a lock's key is missing or has expired, the first waiter gets an *offer*: it is told to write the key now. If it has not
 done so after `PATIENCE_S`, all other waiters are told to ask again. After another `PATIENCE_S` the offer goes to the first
-one that did. So any number of dead or paused waiters cost that time only once.
+one that did. So any number of dead or paused waiters cost that time only once. A waiter whose deadline would come before
+that may try out of turn, half way there: it must not give up on a lock that nobody holds.
 
 **The rule**: a queue only says whose turn it is to try. The key alone grants the lock. So a queue may be lost at any time,
 and it reads this peer's state without confirming that the peer still leads.
@@ -34,6 +35,8 @@ from shardkv.raftlog.machine import ReplicatedStateMachine
 
 PATIENCE_S = 0.9
 """A waiter that has not asked again this long after a reply is passed over."""
+STALLED_S = 0.02
+"""Nobody tries out of turn before an offer is this old."""
 FORGET_S = 5.0
 """After this time it also loses its place."""
 SWEEP_S = 2.0
@@ -54,6 +57,7 @@ class _Waiter:
     since: float = 0.0
     """When its open request came, or when its last one was answered."""
     call: Call | None = None
+    deadline: float = inf
 
     def is_present(self, now: float) -> bool:
         return now < self.since + PATIENCE_S if self.call is None else not self.call.request.gone
@@ -71,7 +75,10 @@ class _Queue:
     waiters: OrderedDict[bytes, _Waiter] = field(default_factory=OrderedDict)
     arrivals: int = 0
     offered: _Waiter | None = None
+    offered_at: float = 0.0
     offer_until: float = inf
+    was_overtaken: bool = False
+    """Somebody else took the key during this offer. Its time runs on until its waiter shows that it is alive."""
     has_polled: bool = False
     """The other waiters were told to ask again during this offer."""
     watching: int = 0
@@ -106,7 +113,7 @@ class LockQueues:
 
     def serve(self, call: Call) -> None:
         """Answer a LOCK_TURN, or let it wait."""
-        key, value, what = call.args
+        key, value, what, _ = call.args
         if not self._group.is_leader():
             call.reply(self._not_leader(self._group.leader()))
         elif not self._machine.shard_count(self._group.view):
@@ -121,14 +128,15 @@ class LockQueues:
         elif not self._has_room(key, value, call.request.token):
             call.reply(_FULL)
         else:
-            self._join(call, key, value, waits=what == Turn.WAIT)
+            self._join(call)
 
     def _has_room(self, key: bytes, value: bytes, token: bytes) -> bool:
         """As with watches, a token gets half of the places that others leave."""
         has_place = key in self._queues and value in self._queues[key].waiters
         return has_place or self._counts.total() + self._counts[token] < WAITING_MAX
 
-    def _join(self, call: Call, key: bytes, value: bytes, *, waits: bool) -> None:
+    def _join(self, call: Call) -> None:
+        key, value, what, left_ms = call.args
         now = trio.current_time()
         if (queue := self._queues.get(key)) is None:
             shard = shard_of(key, self._machine.shard_count(self._group.view))
@@ -138,10 +146,10 @@ class LockQueues:
             waiter = queue.waiters[value] = _Waiter(value, queue.arrivals, call.request.token)
             self._counts[waiter.token] += 1
         queue.answer(waiter, now)  # its earlier request, if that is still open
-        waiter.call, waiter.since = call, now
+        waiter.call, waiter.since, waiter.deadline = call, now, now + left_ms / 1000
         self._advance(queue)
         if waiter.call is not None:
-            if waits:
+            if what == Turn.WAIT:
                 call.rest(resting=True)
             else:
                 queue.answer(waiter, now)
@@ -172,14 +180,18 @@ class LockQueues:
         row = versioned.live_row(view, scope_of(shard, record), key, time_ms)
         if now >= queue.sweep_at:
             self._sweep(queue, now)
+        if row is not None:
+            queue.was_overtaken = True
+            if row.value in queue.waiters:
+                self._finish(key, row.value)
+        self._check_offer(queue, now)
         if row is None:
             until = self._offer(queue, now)
         else:
-            queue.offered = None
-            if row.value in queue.waiters:
-                self._finish(key, row.value)
             # A timer, because the row may be removed long after it has expired.
             until = now + (row.expires_ms - time_ms) / 1000 / (1 + DRIFT) + 0.01 if row.expires_ms else inf
+        if queue.offered is not None:
+            until = min(until, queue.offer_until)
         if not queue.waiters:
             return None
         again, token = partial(self._advance, queue), next(iter(queue.waiters.values())).token
@@ -187,22 +199,37 @@ class LockQueues:
         queue.watching = self._watchers.add(queue.watch, waiting, record.changes)
         return None if queue.watching else _FULL
 
+    def _check_offer(self, queue: _Queue, now: float) -> None:
+        if queue.offered is None:
+            return
+        if queue.was_overtaken and queue.offered.call is not None:
+            queue.offered = None
+        elif now >= queue.offer_until and queue.has_polled:
+            self._remove(queue, queue.offered, [_OK, len(queue.waiters)])
+        elif now >= queue.offer_until:
+            queue.has_polled, queue.offer_until = True, now + PATIENCE_S
+            for waiter in queue.waiters.values():
+                queue.answer(waiter, now)
+
     def _offer(self, queue: _Queue, now: float) -> float:
-        """The lock is free. Returns when to look again."""
-        if queue.offered is not None and now >= queue.offer_until:
-            if queue.has_polled:
-                self._remove(queue, queue.offered, [_OK, len(queue.waiters)])
-            else:
-                queue.has_polled, queue.offer_until = True, now + PATIENCE_S
-                for waiter in queue.waiters.values():
-                    queue.answer(waiter, now)
+        """The lock is free. Returns when the next waiter may try out of turn, or earlier."""
         if queue.offered is None:
             queue.offered = next((waiter for waiter in queue.waiters.values() if waiter.is_present(now)), None)
-            queue.has_polled, queue.offer_until = False, now + PATIENCE_S
+            queue.has_polled = queue.was_overtaken = False
+            queue.offered_at, queue.offer_until = now, now + PATIENCE_S
         if queue.offered is None:
             return inf
         queue.answer(queue.offered, now)
-        return queue.offer_until
+        if now < queue.offered_at + STALLED_S:
+            return queue.offered_at + STALLED_S if len(queue.waiters) > 1 else inf
+        until, too_late = inf, queue.offered_at + 2.5 * PATIENCE_S
+        for waiter in queue.waiters.values():
+            if waiter.deadline < too_late:
+                if now >= (half_way := (queue.offered_at + waiter.deadline) / 2):
+                    waiter.reply([_OK, 0], now)
+                else:
+                    until = min(until, half_way)
+        return until
 
     def _sweep(self, queue: _Queue, now: float) -> None:
         queue.sweep_at = now + SWEEP_S

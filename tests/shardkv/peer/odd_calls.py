@@ -92,7 +92,7 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         Method.TICK: [0],
         Method.WATCH: watch,
         Method.CHANGES: watch,
-        Method.LOCK_TURN: [b"k", ticket, 0],
+        Method.LOCK_TURN: [b"k", ticket, 0, 1000],
         Method.READ_SHARD: [0, 2, b"", 1000],
         Method.WRITE: write,
         Method.MOVE: write,

@@ -1,5 +1,7 @@
 """The order and the cost of turns at a busy lock, in virtual time."""
 
+from contextlib import suppress
+
 import pytest
 import trio
 
@@ -85,6 +87,52 @@ def test_lost_waiters_delay_the_others_once_and_cancelled_ones_not_at_all(cut_of
     checked: list[bool] = []
     simulate(body)
     assert checked
+
+
+async def leave_dead_waiters(world: SimWorld, cluster: SimCluster, count: int) -> None:
+    """The lock is free afterwards."""
+    async with cluster.client().lock("job", ttl=30), trio.open_nursery() as nursery:
+        for number in range(count):
+            host = cluster._client_host()
+            nursery.start_soon(Turns().take, number, cluster.client(host))
+            await trio.sleep(0.05)
+            world.net.isolate(host.name)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("deadline_s", [0.1, 1, 1.8, 2.3])
+def test_a_short_deadline_gets_a_free_lock_behind_dead_waiters(deadline_s: float) -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await small_cluster(world)
+        (kv,) = await connected(cluster, 1)
+        await leave_dead_waiters(world, cluster, 2)
+        lock = kv.lock("job", ttl=30, deadline_s=deadline_s)
+        await lock.acquire()
+        assert lock.token
+
+    simulate(body)
+
+
+def test_dead_waiters_cost_their_time_once_although_others_take_the_lock_out_of_turn() -> None:
+    async def body(world: SimWorld) -> None:
+        cluster = await small_cluster(world)
+        kv, other = await connected(cluster, 2)
+
+        async def overtake() -> None:
+            while True:
+                await trio.sleep(0.7)
+                with suppress(LockHeld):
+                    async with other.lock("job", ttl=30, deadline_s=0):
+                        await trio.sleep(0.02)
+
+        await leave_dead_waiters(world, cluster, 10)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(overtake)
+            with trio.fail_after(2):
+                await kv.lock("job", ttl=30).acquire()
+            nursery.cancel_scope.cancel()
+
+    simulate(body)
 
 
 def test_places_last_and_a_waiter_that_dies_with_the_key_keeps_its_ttl() -> None:
