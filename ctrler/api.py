@@ -32,7 +32,8 @@ The methods have the numbers 32 to 63. The controller that leads answers them.
 `peers` is [[gid, {peer name: address}] ...].
 
 In STATUS, `cleaned` is the last change whose old copies are deleted, `left` is {gid: shards to clean up there},
-`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait.
+`steps` is [[shard, step, gid, age in seconds] ...], and `waiting` are the requests of the changes that wait. Since 0.7.0
+there are also `copies`, [[shard, phase, bytes copied, bytes] ...], `moved`, [shards, bytes], and the count `fallbacks`.
 
 A `request` is a random id. It makes a change safe to repeat: the controllers answer with the recorded outcome. The
 reply MAYBE means "ask again". If a change waits for another one and its client disappears, or does not ask again in

@@ -51,6 +51,7 @@ from shardkv.ctrler.config_store import (
     request_key,
     unpack_outcome,
 )
+from shardkv.ctrler.copy_progress import CopyProgress
 from shardkv.ctrler.directory import GroupDirectory, GroupOf, server_names
 from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, due_of, held_shards, refuse_a_past, wait_for_groups
 from shardkv.ctrler.moves import (
@@ -99,7 +100,8 @@ class NotRunning(Refused):
 
 class Status(NamedTuple):
     """How far the controllers are: the current configuration, the next one while a change runs, the steps that its
-    shards are at, and what is wrong. `left` counts the shards that are still to be cleaned up, by group."""
+    shards are at, and what is wrong. `left` counts the shards that are still to be cleaned up, by group. `copies` has
+    the shards whose copy has begun, and `fallbacks` counts the live copies that this controller has given up."""
 
     current: int
     next: int
@@ -108,6 +110,8 @@ class Status(NamedTuple):
     trouble: str
     cancelled: bool
     left: dict[int, int]
+    copies: Mapping[int, CopyProgress]
+    fallbacks: int
 
 
 def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -> ChangeOutcome:
@@ -157,6 +161,7 @@ class Controller(Records):
     * `repairs`: the record `repairs` as the store has it now. Without it there is no rebuild and no recovery.
     * `heard`: the groups that have said that they have had shards. Without it the first change does not look for a past.
     * `renewed`: whether `shardkv ctrl renew` has made the store.
+    * `warn`: gets a line for the log when a live copy falls back to a frozen one.
     """
 
     def __init__(
@@ -175,6 +180,7 @@ class Controller(Records):
         repairs: Callable[[], Repairs] = Repairs,
         heard: Collection[int] | None = None,
         renewed: bool = False,
+        warn: Callable[[str], None] = lambda line: None,
     ) -> None:
         super().__init__(store, shards)
         self.directory = GroupDirectory(self, group_of, nonce, cluster, level, repairs)
@@ -189,6 +195,9 @@ class Controller(Records):
         self._wall_ms = wall_ms
         self._page_bytes = page_bytes
         self._cleans = cleans
+        self._warn = warn
+        self._fallbacks = 0
+        self._copies: dict[int, Mapping[int, CopyProgress]] = {}  # of the last change, by its number
         self._posts = 0
         self._steps: dict[int, MoveStep] = {}
         self._trouble = ""
@@ -230,7 +239,8 @@ class Controller(Records):
         trouble = self._trouble or next((step.trouble for step in steps if step.trouble), "")
         left = Counter(gid for gid, _ in {(one.gid, one.shard) for one in cleanup.tasks})
         following, cancelled = (num, False) if change is None else (change.config.num, bool(change.cancelled))
-        return Status(num, following, cleanup.num, steps, trouble, cancelled, left)
+        copies = {} if change is None else self._copies.get(following, {})
+        return Status(num, following, cleanup.num, steps, trouble, cancelled, left, copies, self._fallbacks)
 
     # --- to ask for a change -----------------------------------------------------------------------------------------
 
@@ -473,7 +483,17 @@ class Controller(Records):
         moves = await self._moves(old, change.config)
         stored = _StoredChange(self, state)
         sizes = ShardSizes(stored)
-        mover = Mover(change, stored, self._note_step, self._now, self._page_bytes, self._level(), sizes.status_of)
+        mover = Mover(
+            change,
+            stored,
+            self._note_step,
+            self._now,
+            self._page_bytes,
+            self._level(),
+            sizes.status_of,
+            self._fell_back,
+        )
+        self._copies = {num: mover.progress}
         is_repair = self.repairs().of(num) is not None
         if is_repair:
             moves = [move for move in moves if move.shard in change.installs]
@@ -566,6 +586,10 @@ class Controller(Records):
                 self._trouble = str(error)
             raise error
         return stay
+
+    def _fell_back(self, line: str) -> None:
+        self._fallbacks += 1
+        self._warn(line)
 
     def _note_step(self, step: MoveStep | None, shard: int) -> None:
         if step is None:

@@ -13,6 +13,8 @@ import trio
 
 FROZEN_BYTES = 2 << 20
 """The most frozen bytes that one group sends or receives at a time. A larger shard moves alone."""
+GIVE_WAY_S = 1.0
+"""The longest wait of a live copy for frozen shards. Its own changes pile up meanwhile."""
 
 
 class FreezeLimit:
@@ -35,3 +37,9 @@ class FreezeLimit:
         finally:
             self._bytes.subtract(dict.fromkeys(gids, size))
             self._released.unpark_all()
+
+    async def give_way(self, gids: Sequence[int]) -> None:
+        """Call this before a page of a shard that is still served. The steps of a frozen shard would queue behind it."""
+        with trio.move_on_after(GIVE_WAY_S):
+            while any(self._bytes[gid] for gid in gids):
+                await self._released.park()

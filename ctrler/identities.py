@@ -27,9 +27,9 @@ from shardkv.codes import Code
 from shardkv.ctrler.moves import ANSWER_S, ShardGroup
 from shardkv.ctrler.repairs import GroupInEpoch
 from shardkv.errors import Refused, Unavailable
-from shardkv.protocol import DeleteShard, Install, InstallChunk, Method, for_group, prefixes
+from shardkv.protocol import DeleteShard, Install, InstallChunk, LiveChunk, Method, for_group, prefixes
 
-_BRING_SHARDS = prefixes(lambda kind: kind.cls in (InstallChunk, Install))
+_BRING_SHARDS = prefixes(lambda kind: kind.cls in (InstallChunk, LiveChunk, Install))
 _DELETE = prefixes(lambda kind: kind.cls is DeleteShard)
 
 

@@ -6,6 +6,10 @@ docs/protocol.md lists the commands. Here is what happens if something goes wron
 a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the
 store again (`StoredChange.check`), in case another controller has finished or cancelled it.
 
+**A shard of more than one page is copied while it is served** (`shardkv.machine.live_pages`), from level 7 on. It is
+frozen when the copy has caught up. If that does not happen, the move *falls back*: it freezes the shard for all that is left
+(`shardkv.ctrler.copy_progress`). Only the target knows how far the copy is, so any controller can continue it.
+
 **If the change is cancelled**, a shard stays at its source only if the target certainly does not serve it. That is
 known in these cases:
 
@@ -27,6 +31,7 @@ the change is cancelled.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -40,13 +45,26 @@ from shardkv.client.rest import Rest
 from shardkv.codes import Code
 from shardkv.config import NOBODY
 from shardkv.ctrler.config_store import Cancel, Change, CleanupTask
+from shardkv.ctrler.copy_progress import CopyProgress, Phase, fits_a_page, page_bytes_of
 from shardkv.ctrler.freeze_limit import FROZEN_BYTES, FreezeLimit
 from shardkv.errors import KvError, Unavailable
 from shardkv.limits import MAX_PAGE_BYTES
 from shardkv.machine.kv_machine import ANOTHER_GROUP
 from shardkv.machine.shards import State
 from shardkv.peer.suspends import clock_with_suspends
-from shardkv.protocol import DeleteShard, Freeze, Handover, Install, InstallChunk, Keep, Method, Revoke, encode_command
+from shardkv.protocol import (
+    DeleteShard,
+    Freeze,
+    Handover,
+    Install,
+    InstallChunk,
+    Keep,
+    LiveChunk,
+    Method,
+    Note,
+    Revoke,
+    encode_command,
+)
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.types import LEVEL
@@ -57,14 +75,16 @@ from shardkv.replies import (
     ShardPage,
     ShardStatus,
     decode_reply,
+    live_page_of,
     ok_fields,
     position_of,
     reason_of,
     shard_page_of,
+    size_of,
     statuses_of,
     summary_of,
 )
-from shardkv.shard_copy import Summary, summary_without_source
+from shardkv.shard_copy import Summary, is_frozen_position, is_live_position, summary_without_source
 from shardkv.store.failpoints import remote_step
 
 T = TypeVar("T")
@@ -73,6 +93,7 @@ T = TypeVar("T")
 
 STEPS = {
     "probe": remote_step("move.probe", "the target says where the copy of a shard continues"),
+    "note": remote_step("move.note", "the source tracks the changes of a shard that is copied while it is served"),
     "freeze": remote_step("move.freeze", "the source stops serving a shard"),
     "read": remote_step("move.read", "a page of a shard from the source"),
     "copy": remote_step("move.copy", "a page of a shard to the target"),
@@ -95,13 +116,17 @@ NOT_YET_S = 0.01
 NO_SPACE_S = 0.2
 """The pause before a group that is short of space is asked again."""
 
+NOTE_EVERY_S = 3.0
+"""How often NOTE is repeated during a live copy. So a peer that has restarted takes notes again, and can take over."""
+LAST_PAGE_BYTES = FROZEN_BYTES // 4
+"""What a shard counts for in the `FreezeLimit` when its live copy has caught up."""
 
 COPIES_AT_ONCE = 2
 """If the target refuses to install a copy, the shard is copied again. After this many copies there is a pause."""
 COPY_PAUSE_S = (1.0, 60.0)
 """The first and the longest of these pauses."""
 SILENCE_S = 20.0
-"""How long a shard may be out of service because its target does not answer or has no space. After this the change is
+"""How long a copy that has begun may wait because its target does not answer or has no space. After this the change is
 cancelled, if no INSTALL was sent."""
 KEEP_S = 5.0
 """How long a group is asked to serve its old shards again. After this the change ends without its answer."""
@@ -210,7 +235,7 @@ class StoredChange(Protocol):
         ...
 
     async def target_is_silent(self, shard: int) -> None:
-        """A shard is out of service, and its target has not answered for long. Cancels the change, unless an INSTALL
+        """A shard is frozen or partly copied, and its target has not answered for long. Cancels the change, unless an INSTALL
         may have been sent. In that case only an operator can know whether the target will come back."""
         ...
 
@@ -230,10 +255,13 @@ def upgrade_refusal(reply: Reply, group: ShardGroup, level: int) -> str:
 
 # --- one change ------------------------------------------------------------------------------------------------------
 
+_START_AGAIN = ShardPage(b"", b"", False, patches=b"")
+"""The page that drops a live copy, because the source's leader does not know what has changed since."""
+
 
 class Mover:
     """Moves the shards of one change. `status_of(source, shard)` tells how large a shard is. Leave it out if no client
-    waits for the sources, as in a restore: then nothing limits how much is frozen."""
+    waits for the sources, as in a restore: then each shard is frozen at once. `fell_back` gets a line for the log."""
 
     def __init__(
         self,
@@ -244,7 +272,12 @@ class Mover:
         page_bytes: int = MAX_PAGE_BYTES,
         level: int = LEVEL,
         status_of: Callable[[ShardGroup, int], Awaitable[ShardStatus | None]] | None = None,
+        fell_back: Callable[[str], None] = lambda line: None,
     ) -> None:
+        self.progress: defaultdict[int, CopyProgress] = defaultdict(CopyProgress)
+        """By shard."""
+        self._fell_back = fell_back
+        self._page_bytes = page_bytes
         self._status_of = status_of
         self._limit = FreezeLimit()
         self._level = level
@@ -255,7 +288,8 @@ class Mover:
         self._now = now
         self._page = Window(page_bytes, FIRST_PAGE_BYTES)
         """How long a page may be. All shards share it, because their pages wait behind each other."""
-        self._rest = Rest()
+        self._rest, self._live_rest = Rest(), Rest()
+        """A frozen shard does not rest for the pages of live copies."""
         self._copies: dict[int, int] = {}
         self._sources: dict[int, ShardGroup] = {}
         self._frozen: dict[int, tuple[Callable[[], float], float]] = {}
@@ -274,7 +308,11 @@ class Mover:
         `ChangeOver`, `ChangeOutdated`, `UnexpectedReply`."""
         if move.source is not None:
             self._sources[move.shard] = move.source
-        return await self._work_on(move, self._take_back(move) if self.change.cancelled else self._hand_over(move))
+        moved = await self._work_on(move, self._take_back(move) if self.change.cancelled else self._hand_over(move))
+        if moved and move.source is not None:
+            progress = self.progress[move.shard]
+            progress.phase, progress.copied = Phase.MOVED, progress.size
+        return moved
 
     async def _work_on(self, move: Move, work: Awaitable[T]) -> T:
         try:
@@ -302,15 +340,61 @@ class Mover:
             await self._move_frozen(move, position)
             return True
         self._begin_step(move.source, shard, "freeze")
-        status = await self._status_of(move.source, shard)
-        self._report_step(None, shard)
-        size, frozen = (FROZEN_BYTES, False) if status is None else (status.size, status.state == "frozen")
-        async with self._limit.reserve((move.source.gid, move.target.gid), size, at_once=frozen) as waited:
-            if waited:  # the target may have gone down meanwhile
-                position = await self._probe(move.target, shard)
-            if position is not None:
-                await self._move_frozen(move, position)
+        await self._move_served(move, position, await self._status_of(move.source, shard))
         return True
+
+    async def _move_served(self, move: Move, position: bytes | None, status: ShardStatus | None) -> None:
+        """Move a shard that clients use, with a short pause. `position` becomes None if another controller installs it."""
+        shard, source, target = move
+        assert source is not None and target is not None
+        progress = self.progress[shard]
+        progress.size = FROZEN_BYTES if status is None else status.size
+        frozen = status is not None and status.state == "frozen"
+        small = status is not None and fits_a_page(status.rows, status.size, self._page_bytes)
+        live = self._level >= features.LIVE_MOVES and not frozen and not small
+        while True:
+            if live:
+                position = await self._copy_live(source, target, shard, position)
+            if position is None:
+                return
+            self._report_step(None, shard)
+            size = min(progress.size, LAST_PAGE_BYTES) if progress.caught_up else progress.size
+            at_once = frozen or is_frozen_position(position)
+            async with self._limit.reserve((source.gid, target.gid), size, at_once=at_once) as waited:
+                if progress.caught_up and is_live_position(position):  # once more, while other shards give way
+                    position = await self._copy_live(source, target, shard, position, urgent=True)
+                    if not progress.caught_up:
+                        continue
+                elif waited:  # the target may have gone down meanwhile
+                    position = await self._probe(target, shard)
+                if position is not None:
+                    await self._move_frozen(move, position)
+                return
+
+    async def _copy_live(
+        self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes | None, *, urgent: bool = False
+    ) -> bytes | None:
+        """Copy a shard that is served, until the copy has caught up or gives up. Returns as `_copy_pages`."""
+        progress = self.progress[shard]
+        progress.caught_up = False
+        while not (position is None or is_frozen_position(position) or progress.caught_up or progress.fallback):
+            if urgent and not position:
+                break  # the whole copy starts again, and must not hold up other shards
+            if trio.current_time() >= progress.note_at:
+                rows, progress.size = await self._note(source, shard)
+                progress.note_at = trio.current_time() + NOTE_EVERY_S
+                if not position and fits_a_page(rows, progress.size, self._page_bytes):
+                    break
+                progress.phase = progress.phase if progress.sent else Phase.COPYING
+                progress.planned = progress.planned or max(page_bytes_of(rows, progress.size), self._page_bytes)
+            position = await self._copy_pages(source, target, shard, position, urgent=urgent)
+        return position
+
+    def _fall_back(self, shard: int, why: str) -> None:
+        progress = self.progress[shard]
+        if why and not progress.fallback:
+            progress.fallback = why
+            self._fell_back(f"change {self.num}: shard {shard} is frozen for the rest of its copy, because {why}")
 
     async def _move_frozen(self, move: Move, position: bytes) -> None:
         """Freeze the shard, copy what follows `position`, and install it."""
@@ -318,6 +402,11 @@ class Mover:
         shard = move.shard
         summary = await self._freeze(move.source, shard, move.target.gid, move.target.addresses)
         assert summary is not None, "a source refuses a freeze only if there is no target"
+        progress = self.progress[shard]
+        could_be_live = self._status_of is not None and self._level >= features.LIVE_MOVES
+        if could_be_live and not position and summary.size > FROZEN_BYTES:
+            self._fall_back(shard, "it was frozen before its copy began")
+        progress.phase, progress.size = Phase.FROZEN, summary.size
         if summary.time_ms:
             clock = clock_with_suspends()
             self._frozen[shard] = clock, clock()
@@ -424,7 +513,8 @@ class Mover:
             way_out = "start it, or run `shardkv ctrl cancel --accept-loss` if it is lost"
             trouble = f"group {group.gid} does not answer, and may already serve shard {shard}: {way_out}"
             self._report_step(MoveStep(shard, step, group.gid, began, trouble), shard)
-        if step in ("probe", "copy") and self._now() - began >= SILENCE_S and await self._is_frozen(shard):
+        is_late = step in ("probe", "copy") and self._now() - began >= SILENCE_S
+        if is_late and ((shard in self.progress and self.progress[shard].planned) or await self._is_frozen(shard)):
             await self._stored.target_is_silent(shard)
 
     async def _is_frozen(self, shard: int) -> bool:
@@ -504,34 +594,49 @@ class Mover:
             case _:
                 raise self._unexpected(target, shard, "probe", reply)
 
+    async def _note(self, source: ShardGroup, shard: int) -> tuple[int, int]:
+        """Let the source track the keys that change. Returns the shard's keys and bytes."""
+        reply = await self._command(source, "note", Note(shard, self.num))
+        return self._from_source(size_of, reply, source, shard, "note")
+
+    def _from_source(self, check: Callable[[Reply], T], reply: Reply, source: ShardGroup, shard: int, step: str) -> T:
+        """The OK reply of a source, decoded by `check`. Raises `ChangeOver`, `UnexpectedReply`."""
+        if reply.code is Code.GONE:
+            raise ChangeOver(f"another controller has moved shard {shard} and deleted it at its source")
+        if reply.code is not Code.OK:
+            raise self._unexpected(source, shard, step, reply)
+        return self._read_as(check, reply, source, shard, step)
+
     async def _freeze(self, source: ShardGroup, shard: int, gid: int, addresses: tuple[str, ...]) -> Summary | None:
         """Freeze the shard at its source. Returns the summary, or None if the source refuses because nobody would own
         the keys."""
         reply = await self._command(source, "freeze", Freeze(shard, self.num, gid, addresses))
         if reply.code is Code.REFUSED and gid == NOBODY:
             return None
-        if reply.code is Code.GONE:
-            raise ChangeOver(f"another controller has moved shard {shard} and deleted it at its source")
-        if reply.code is not Code.OK:
-            raise self._unexpected(source, shard, "freeze", reply)
-        return self._read_as(summary_of, reply, source, shard, "freeze")
+        return self._from_source(summary_of, reply, source, shard, "freeze")
 
     async def _copy(
         self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes, summary: Summary
     ) -> bytes | None:
         """Copy the entries after `position`, and install the shard. Returns None if it is installed, otherwise the
         position from which to continue."""
+        if is_live_position(position):
+            return await self._copy_pages(source, target, shard, position)
         if position < summary.last:
             reached = await self._copy_pages(source, target, shard, position)
-            if reached is None or reached < summary.last:
+            if reached is None or reached < summary.last or is_live_position(reached):
                 return reached
         return await self._install(target, shard, summary)
 
-    async def _copy_pages(self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes) -> bytes | None:
-        """Copy the pages after `position`. The next page is read while one is written. Returns the position where the
-        copy continues, or None if the target serves the shard already."""
-        pages, taken = trio.open_memory_channel[tuple[InstallChunk, float, bool]](0)
-        reply: Reply | None = None
+    async def _copy_pages(
+        self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes, *, urgent: bool = False
+    ) -> bytes | None:
+        """Copy pages after `position`, at least one. The next page is read while one is written. Returns the position where
+        the copy continues, or None if the target serves the shard already. An `urgent` copy is not throttled."""
+        pages, taken = trio.open_memory_channel[tuple[ShardPage, float]](0)
+        progress = self.progress[shard]
+        served = progress.phase is not Phase.FROZEN
+        reached: bytes | None = position
         problems: list[Exception] = []
 
         async def read() -> None:
@@ -539,30 +644,26 @@ class Mover:
                 after, more = position, True
                 while more:
                     began = trio.current_time()
-                    page = await self._read(source, shard, after)
-                    chunk = InstallChunk(shard, self.num, after, page.entries)
-                    await pages.send((chunk, trio.current_time() - began, page.busy))
+                    read_page = self._read_live if served or is_live_position(after) else self._read
+                    page = await read_page(source, shard, after)
+                    await pages.send((page, trio.current_time() - began))
                     after, more = page.last, page.more
+                    if served and (progress.fallback or began >= progress.note_at or not is_live_position(after)):
+                        return
 
         async def copy() -> None:
-            nonlocal reply
-            while True:
+            nonlocal reached
+            while reached is not None:
                 self._begin_step(source, shard, "read")
                 try:
-                    chunk, read_s, busy = await taken.receive()
+                    page, read_s = await taken.receive()
                 except trio.EndOfChannel:
                     return
-                await self._rest.wait()
-                began = trio.current_time()
-                with noting_slow_bytes() as slow_at:
-                    reply = await self._command(target, "copy", chunk)
-                self._page.took(len(chunk.entries), max(read_s, max(slow_at, default=began) - began))
-                if busy or reply.tick:
-                    self._rest.after(len(chunk.entries), began)
-                if reply.code not in (Code.OK, Code.RESUME, Code.INSTALLED):
-                    raise self._unexpected(target, shard, "copy", reply)
-                if reply.code is not Code.OK:  # the copy continues at another position, or is complete
+                rest = None if urgent else await self._throttle(shard, (source.gid, target.gid))
+                reached = await self._write_page(target, shard, reached, page, read_s, rest)
+                if reached != page.last:  # the copy continues at another position, or is complete
                     nursery.cancel_scope.cancel()
+                    return
 
         async def without_group(task: Callable[[], Awaitable[None]]) -> None:
             try:
@@ -576,29 +677,75 @@ class Mover:
             nursery.start_soon(without_group, copy)
         if problems:
             raise problems[0]
-        assert reply is not None, "no page was read"
+        return reached
+
+    async def _throttle(self, shard: int, gids: tuple[int, int]) -> Rest | None:
+        """Wait until the next page may be sent. Returns the `Rest` for which that page counts."""
+        progress = self.progress[shard]
+        if progress.phase is Phase.FROZEN:
+            if progress.planned:
+                return None  # the end of a live copy
+            await self._rest.wait()
+            return self._rest
+        self._report_step(None, shard)
+        if progress.is_throttled:
+            await self._live_rest.wait()
+        await self._limit.give_way(gids)
+        return self._live_rest if progress.is_throttled else None
+
+    async def _write_page(
+        self, target: ShardGroup, shard: int, after: bytes, page: ShardPage, read_s: float, rest: Rest | None
+    ) -> bytes | None:
+        """Send a page that follows position `after`. Returns as `_copy_pages`."""
+        chunk: InstallChunk | LiveChunk = InstallChunk(shard, self.num, after, page.entries)
+        if page.patches is not None:
+            chunk = LiveChunk(shard, self.num, after, page.last, page.patches, page.entries)
+        progress, size, began = self.progress[shard], len(page.entries) + len(page.patches or b""), trio.current_time()
+        with noting_slow_bytes() as slow_at:
+            reply = await self._command(target, "copy", chunk)
+        self._page.took(size, max(read_s, max(slow_at, default=began) - began))
+        if rest is not None and (page.busy or reply.tick):
+            rest.after(size, began)
         if reply.code is Code.INSTALLED:
             return None
-        return self._read_as(position_of, reply, target, shard, "copy")
+        if reply.code not in (Code.OK, Code.RESUME):
+            raise self._unexpected(target, shard, "copy", reply)
+        if reply.code is Code.OK and page.patches is not None:
+            reached, progress.copied = page.last, self._read_as(size_of, reply, target, shard, "copy")[1]
+        else:
+            reached = self._read_as(position_of, reply, target, shard, "copy")
+            progress.copied += len(page.entries) if reached == page.last else 0
+        if page.patches is not None and reached == page.last:  # with RESUME, the first reply was lost
+            if page is _START_AGAIN:
+                progress.start_again()
+            else:
+                progress.took(size, has_rows=bool(page.entries), more=page.more)
+            self._fall_back(shard, progress.why_give_up())
+        return reached
 
-    async def _read(self, source: ShardGroup, shard: int, position: bytes) -> ShardPage:
-        """Read the page after `position`. Raises `ChangeOver`, `UnexpectedReply`."""
-        args = [shard, self.num, position, self._page.size_bytes]
+    async def _ask_for_page(self, source: ShardGroup, shard: int, method: Method, after: bytes, *more: bool) -> Reply:
+        args = [shard, self.num, after, self._page.size_bytes, *more]
 
         async def ask(patience_s: float) -> list[Any]:
-            return await source.call(Method.READ_SHARD, args, deadline_s=patience_s, attempt_s=patience_s)
+            return await source.call(method, args, deadline_s=patience_s, attempt_s=patience_s)
 
-        while True:
-            reply = await self._call_until_answered(source, shard, "read", ask, OK_FIELDS[Method.READ_SHARD])
-            match reply.code:
-                case Code.OK:
-                    return self._read_as(partial(shard_page_of, position), reply, source, shard, "read")
-                case Code.NOT_YET:  # the next call goes to another peer
-                    await trio.sleep(NOT_YET_S)
-                case Code.GONE:
-                    raise ChangeOver(f"another controller has moved shard {shard} and deleted it at its source")
-                case _:
-                    raise self._unexpected(source, shard, "read", reply)
+        return await self._call_until_answered(source, shard, "read", ask, OK_FIELDS[method])
+
+    async def _read(self, source: ShardGroup, shard: int, position: bytes) -> ShardPage:
+        """Read the page of a frozen shard after `position`. Raises `ChangeOver`, `UnexpectedReply`."""
+        while (reply := await self._ask_for_page(source, shard, Method.READ_SHARD, position)).code is Code.NOT_YET:
+            await trio.sleep(NOT_YET_S)  # the next call goes to another peer
+        return self._from_source(partial(shard_page_of, position), reply, source, shard, "read")
+
+    async def _read_live(self, source: ShardGroup, shard: int, position: bytes) -> ShardPage:
+        """Read the next page of a live copy. Raises as `_read`."""
+        progress = self.progress[shard]
+        reply = await self._ask_for_page(source, shard, Method.READ_LIVE, position, progress.rows_first)
+        if reply.code is Code.BEHIND:
+            return _START_AGAIN
+        page = self._from_source(live_page_of, reply, source, shard, "read")
+        progress.rows_first = not page.entries
+        return page
 
     async def _install(self, target: ShardGroup, shard: int, summary: Summary) -> bytes | None:
         await self._stored.record_install(shard)
@@ -609,6 +756,9 @@ class Mover:
             case Code.RESUME:
                 return self._read_as(position_of, reply, target, shard, "install")
             case Code.REFUSED:
+                if self.progress[shard].sent:
+                    self._fall_back(shard, "its live copy differs from the source")
+                self.progress[shard].copied = 0
                 await self._pause_copying(target, shard, reason_of(reply))
                 return await self._probe(target, shard)  # start a new copy
             case _:

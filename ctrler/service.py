@@ -38,6 +38,7 @@ from shardkv.ctrler.config_store import (
     unpack_group,
 )
 from shardkv.ctrler.controller import Controller, NotRunning
+from shardkv.ctrler.copy_progress import Phase
 from shardkv.ctrler.directory import GroupOf
 from shardkv.ctrler.first_change import DUE_TEXT, RESTORING, is_renewed, unpack_restoring
 from shardkv.ctrler.moves import ANSWER_S, UnexpectedReply
@@ -176,9 +177,8 @@ class ControllerService:
         self._cluster = cluster
         self._heard: dict[int, dict[str, str]] = {}
         """The addresses of the peers that have called, if their groups have had shards."""
-        store = LocalStore(group, machine)
         self.controller = Controller(
-            store,
+            LocalStore(group, machine),
             group_of,
             nonce=nonce,
             shards=shards,
@@ -190,6 +190,7 @@ class ControllerService:
             repairs=lambda: self._repairs(group.view),
             heard=self._heard,
             renewed=renewed,
+            warn=lambda line: on_event({"event": "trouble", "text": f"controller: {line}"}),
         )
         self._level = level
         self._to_leader = not_leader
@@ -452,6 +453,7 @@ class ControllerService:
         due = "" if status.next else DUE_TEXT.get(await self.controller.due(), "")
         now = trio.current_time()
         steps = [[s.shard, s.step, s.gid, round(now - s.since, 3)] for s in status.steps]
+        moved = [one.size for one in status.copies.values() if one.phase is Phase.MOVED]
         return {
             "current": status.current,
             "next": status.next,
@@ -460,6 +462,13 @@ class ControllerService:
             "left": {str(gid): count for gid, count in status.left.items()},
             "trouble": self.broken() or status.trouble or due,
             "steps": steps,
+            "copies": [
+                [shard, str(one.phase), min(one.copied, one.size), one.size]
+                for shard, one in sorted(status.copies.items())
+                if one.phase is not Phase.MOVED
+            ],
+            "moved": [len(moved), sum(moved)],
+            "fallbacks": status.fallbacks,
             "waiting": [waiting.requests[0].args[0] for waiting in self._queue],
         }
 

@@ -11,6 +11,7 @@ from shardkv.codes import Code
 from shardkv.ctrler.first_change import held_shards
 from shardkv.ctrler.moves import ANSWER_MAX_S, ANSWER_S, ShardGroup, StoredChange
 from shardkv.errors import Unavailable
+from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import ShardStatus, statuses_of
 
@@ -19,7 +20,7 @@ FRESH_S = 10.0
 
 
 class ShardSizes:
-    """Asks the sources of one change. Any peer may answer, so the sizes are estimates: no safety depends on them."""
+    """Asks the sources of one change. The sizes are estimates: no safety depends on them."""
 
     def __init__(self, stored: StoredChange) -> None:
         self._stored = stored
@@ -41,6 +42,8 @@ class ShardSizes:
         patience_s = ANSWER_S
         while True:
             try:
+                # Only the leader answers TICK, so STATUS goes there first. A lagging peer could call a large shard small.
+                await group.call(Method.TICK, [0], deadline_s=patience_s, attempt_s=patience_s)
                 reply = await held_shards(group, patience_s, patience_s)
                 return statuses_of(reply) if reply.code is Code.OK else []
             except CodecError:

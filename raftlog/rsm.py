@@ -271,6 +271,8 @@ class Rsm:
         """Read state/ again after a snapshot was installed. Effects in memory and waiters below the snapshot are
         dropped."""
         self._settled().close()
+        if replaced := getattr(self.machine, "_state_replaced", None):
+            replaced()
         self.flushing = None
         self.background_due = True
         self._open()

@@ -29,6 +29,7 @@ from shardkv.protocol import Field, Method, Turn, number, optional
 from shardkv.raftlog.codec import MAX_INT, CodecError, array, shown
 from shardkv.raftlog.machine import operation_of
 from shardkv.raftlog.net.access import Role
+from shardkv.shard_copy import checked_copy_position
 
 ARGUMENT_BYTES = 1 << 10
 """A key of a read that is too long gets TOO_LARGE up to this length, and BAD_REQUEST above it."""
@@ -192,6 +193,13 @@ _WATCH = each(
 _LOCK_TURN = each(_key, _ticket, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,"))
 _SCAN = each(checked_shard, _bound, optional(_bound), number(1, MAX_INT - 1, "the limit of a scan"), _page_bytes)
 _READ_SHARD = each(checked_shard, checked_num, lambda after: checked_position(_short(after)), _page_bytes)
+_READ_LIVE = each(
+    checked_shard,
+    checked_num,
+    lambda after: checked_copy_position(_short(after)),
+    _page_bytes,
+    typed(bool, "`rows_first`"),
+)
 _BACKUP_PAGE = each(_ticket, number(0, MAX_INT - 1, "the index of a view"), optional(checked_position), _page_bytes)
 
 
@@ -210,6 +218,7 @@ METHODS: Methods = {
     Method.STATUS: Row(Role.READ, Way.READ_ANYWHERE, _held),
     Method.IDENTITY: Row(Role.PEER, Way.READ_ANYWHERE, each()),
     Method.READ_SHARD: Row(Role.PEER, Way.READ_ANYWHERE, _READ_SHARD),
+    Method.READ_LIVE: Row(Role.PEER, Way.READ, _READ_LIVE),
     Method.WRITE: Row(Role.WRITE, Way.WRITE, _operation),
     Method.MOVE: Row(Role.PEER, Way.WRITE, _operation),
     Method.BACKUP_OPEN: Row(Role.ADMIN, Way.BACKUP, each(checked_shard, _ticket)),

@@ -41,6 +41,7 @@ from shardkv.raftlog.codec import CodecError, array, dumps, dumps_plain, loads, 
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shard_copy import (
     Summary,
+    checked_copy_position,
     first_count,
     pack_summary,
     unpack_summary,
@@ -63,6 +64,7 @@ class Method(IntEnum):
     CHANGES = 10
     TICK = 12
     IDENTITY = 13
+    READ_LIVE = 14
     EXPIRY = 30
     LOCK_TURN = 15
     PEER_INFO = 64
@@ -112,6 +114,8 @@ class Tag(IntEnum):
     DELETE_SHARD = 19
     KEEP = 20
     REVOKE = 21
+    NOTE = 22
+    LIVE_CHUNK = 23
     RAISE_FLOOR = 25
     IN_EPOCH = 29
     LIST_SHARDS = 30
@@ -267,6 +271,27 @@ class InstallChunk(NamedTuple):
     level: int = LEVEL
 
 
+class Note(NamedTuple):
+    """Keep track of the keys that change in a shard, so that it can be copied while it is served. Nothing is stored."""
+
+    shard: int
+    num: int
+    level: int = LEVEL
+
+
+class LiveChunk(NamedTuple):
+    """Bring a live copy from position `after` to `reached`: patch its rows, and add entries. An empty `reached` drops the
+    copy. See `shardkv.machine.live_pages`."""
+
+    shard: int
+    num: int
+    after: bytes
+    reached: bytes
+    patches: bytes
+    entries: bytes
+    level: int = LEVEL
+
+
 class Install(NamedTuple):
     """Serve the copy, if its contents agree with `summary`."""
 
@@ -320,7 +345,7 @@ class Identify(NamedTuple):
 KeyCommand = Put | Delete | Transact
 """The commands of clients. Each has a `key`, and all its keys are in one shard. `versioned.APPLY` says what they do."""
 
-Handover = Freeze | InstallChunk | Install
+Handover = Freeze | InstallChunk | Install | Note | LiveChunk
 """The commands that take a shard from one group to another."""
 
 GroupCommand = Expire | RaiseFloor | ListShards | Identify
@@ -478,6 +503,15 @@ COMMANDS = _table(
         together=_no_early_floor,
         grows=_never,
         ok_fields=0,
+    ),
+    Kind(Note, Tag.NOTE, (*_SHARD_AND_NUM, int), _CONTROLLERS, since=features.LIVE_MOVES, grows=_never, ok_fields=2),
+    Kind(
+        LiveChunk,
+        Tag.LIVE_CHUNK,
+        (*_SHARD_AND_NUM, checked_copy_position, checked_copy_position, _chunk, _chunk, int),
+        _CONTROLLERS,
+        since=features.LIVE_MOVES,
+        ok_fields=2,
     ),
     Kind(DeleteShard, Tag.DELETE_SHARD, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),
     Kind(Keep, Tag.KEEP, _SHARD_AND_NUM, _CONTROLLERS, grows=_never, ok_fields=0),

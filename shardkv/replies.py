@@ -22,14 +22,13 @@ from shardkv.limits import (
     checked_addresses,
     checked_int,
     checked_key,
-    checked_position,
     checked_shard,
     checked_value,
 )
 from shardkv.protocol import COMMANDS, STEPS, Command, GetStep, Method, Step, Transact
 from shardkv.raftlog.codec import CodecError, array, loads, shown
 from shardkv.raftlog.types import FIRST_LEVEL
-from shardkv.shard_copy import Summary, unpack_summary
+from shardkv.shard_copy import Summary, checked_copy_position, unpack_summary
 
 _CODES = {int(code): code for code in Code}
 _OK = Code.OK  # Python 3.11 takes long to find the member of an enum
@@ -76,6 +75,7 @@ OK_FIELDS: dict[Method, int] = {
     Method.GET: 2,
     Method.SCAN: 2,
     Method.READ_SHARD: 4,
+    Method.READ_LIVE: 4,
     Method.STATUS: 1,
     Method.GET_MANY: 1,
     Method.TTL: 1,
@@ -421,12 +421,13 @@ class ShardStatus(NamedTuple):
 
 class ShardPage(NamedTuple):
     """Some entries of a shard that moves, the position of the last one, and whether more follow. `busy`: the peer asks for
-    a rest."""
+    a rest. Only the page of a live copy has `patches`."""
 
     entries: bytes
     last: bytes
     more: bool
     busy: bool = False
+    patches: bytes | None = None
 
 
 class Holding(NamedTuple):
@@ -490,7 +491,7 @@ def summary_of(reply: Reply) -> Summary:
 
 def position_of(reply: Reply) -> bytes:
     """Where the copy of a shard continues, from RESUME or from the OK reply to INSTALL_CHUNK."""
-    return checked_position(reply.fields[0])
+    return checked_copy_position(reply.fields[0])
 
 
 def shard_page_of(position: bytes, reply: Reply) -> ShardPage:
@@ -499,3 +500,16 @@ def shard_page_of(position: bytes, reply: Reply) -> ShardPage:
     if type(entries) is not bytes or type(last) is not bytes or type(more) is not bool or (more and last <= position):
         raise CodecError(f"not a page after {position!r:.60}")
     return ShardPage(entries, last, more, bool(reply.tick))
+
+
+def live_page_of(reply: Reply) -> ShardPage:
+    """The OK reply to READ_LIVE."""
+    patches, entries, reached, more = reply.fields
+    if type(patches) is not bytes or type(entries) is not bytes:
+        raise CodecError("not a page of a live copy")
+    return ShardPage(entries, checked_copy_position(reached), _flag(more, "`more`"), bool(reply.tick), patches)
+
+
+def size_of(reply: Reply) -> tuple[int, int]:
+    """The keys and the bytes of a shard or its copy, from the OK reply to NOTE or LIVE_CHUNK."""
+    return _integer(reply.fields[0], "a number of keys"), _integer(reply.fields[1], "a size")

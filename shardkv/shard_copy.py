@@ -115,3 +115,40 @@ def decode_entries(data: bytes) -> list[tuple[bytes, bytes]]:
     """The inverse of `encode_entries`. Raises as `split_entries`."""
     positions, payloads = split_entries(data)
     return list(zip(positions, payloads, strict=True))
+
+
+# --- positions of a live copy (`shardkv.machine.live_pages`) ---------------------------------------------------------
+
+_LIVE = b"\2"
+_MARK_BYTES = 12
+
+
+def live_position(position: bytes, mark: int) -> bytes:
+    """Where a copy is that has the rows up to `position`, with all their changes up to `mark`."""
+    return _LIVE + mark.to_bytes(_MARK_BYTES, "big") + position
+
+
+def is_live_position(position: bytes) -> bool:
+    """Whether the copy may still need patches."""
+    return position.startswith(_LIVE)
+
+
+def is_frozen_position(position: bytes) -> bool:
+    """Whether the copy has begun, and all its entries are those of the frozen shard."""
+    return b"" < position < _LIVE
+
+
+def split_position(position: bytes) -> tuple[bytes, int]:
+    """The inverse of `live_position`. An ordinary position has the mark 0."""
+    if not is_live_position(position):
+        return position, 0
+    return position[1 + _MARK_BYTES :], int.from_bytes(position[1 : 1 + _MARK_BYTES], "big")
+
+
+def checked_copy_position(value: Any) -> bytes:
+    """Return `value` if it is an ordinary or a live position. Raises `CodecError`."""
+    if type(value) is not bytes or value < _LIVE:
+        return checked_position(value)
+    if len(value) <= _MARK_BYTES or checked_position(split_position(value)[0])[:1] > b"\0":
+        raise CodecError(f"not the position of a copy: {shown(value)}")
+    return value

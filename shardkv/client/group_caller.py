@@ -57,8 +57,8 @@ up would only wait, longer and longer, if it loses more frames."""
 ATTEMPTS_AT_ONCE = 1024
 """With so many attempts in progress a group is crowded. A server reads no more requests of one client, so further ones
 would only time out and be sent again."""
-_PAGES = (Method.SCAN, Method.GET_MANY, Method.READ_SHARD, Method.BACKUP_PAGE)
-_STEPS_OF_MOVES = (Method.MOVE, Method.READ_SHARD)
+_PAGES = (Method.SCAN, Method.GET_MANY, Method.READ_SHARD, Method.READ_LIVE, Method.BACKUP_PAGE)
+_STEPS_OF_MOVES = (Method.MOVE, Method.READ_SHARD, Method.READ_LIVE)
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,7 @@ from shardkv.config import MAX_SHARDS, NOBODY, NSHARDS
 from shardkv.limits import checked_int
 from shardkv.machine import versioned
 from shardkv.machine.kv_machine import ANOTHER_GROUP, Control, VersionedMachine
+from shardkv.machine.live_pages import checked_chunk, live_reply, store_patches
 from shardkv.machine.pages import ROW, SESSION, CheckedPage, checked_page, read_page, shard_reply, store_rows
 from shardkv.machine.shards import (
     NO_SHARD,
@@ -52,13 +53,15 @@ from shardkv.protocol import (
     Install,
     InstallChunk,
     Keep,
+    LiveChunk,
+    Note,
     Revoke,
     checked_identity,
 )
 from shardkv.raftlog import features, sessions
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
-from shardkv.raftlog.machine import mypyc_attr
-from shardkv.shard_copy import Summary, first_count, pack_summary
+from shardkv.raftlog.machine import AppliedAt, mypyc_attr
+from shardkv.shard_copy import Summary, first_count, is_frozen_position, is_live_position, pack_summary
 from shardkv.store.engine import CorruptRecord, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.records import prefix_stop
 
@@ -71,6 +74,9 @@ FORMAT = 1
 RESTARTS_MAX = 1000
 """How often the copy of a shard may start again within one change."""
 
+COPY_DIFFERS = "or their contents differ; the copy starts again"
+"""How the refusal of an INSTALL ends if the copy has another digest than its source."""
+
 _FORMAT_KEY = b"format"
 _EPOCH_KEY = b"epoch"
 _IDENTITY_KEY = b"identity"
@@ -78,6 +84,8 @@ _IDENTITY_KEY = b"identity"
 _EVENTS: dict[type, Event] = {
     Freeze: Event.FREEZE,
     InstallChunk: Event.CHUNK,
+    Note: Event.FREEZE,  # it is allowed where a freeze is
+    LiveChunk: Event.CHUNK,
     Install: Event.INSTALL,
     DeleteShard: Event.DELETE,
     Keep: Event.KEEP,
@@ -162,27 +170,19 @@ class GroupMachine(VersionedMachine):
 
     # --- moving shards -----------------------------------------------------------------------------------------------
 
-    def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
+    def control(self, txn: WriteTxn, command: Control, at: AppliedAt) -> list[Any]:
         """Do what the table says for this command. Returns the reply."""
         try:
             shard = self.checked_shard(txn, command.shard)
-            after, entries = (command.after, command.entries) if isinstance(command, InstallChunk) else (b"", b"")
-            page = checked_page(entries, after, shard, self.shard_count(txn))
+            patches, page = _carried(command, self.shard_count(txn))
         except CodecError as problem:
             return bad_request(problem)
         record = self.record(txn, shard)
         event = _EVENTS[type(command)]
         action = TABLE[record.state, event, relation(command.num, record.num)]
+        if refusal := _refusal(action, event.name.lower(), shard, command.num, record):
+            return refusal
         match action:
-            case Action.STALE:
-                return error(Code.STALE, record.num)
-            case Action.GONE:
-                return error(Code.GONE)
-            case Action.INSTALLED:
-                return error(Code.INSTALLED)
-            case Action.REFUSE:
-                what = f"{event.name.lower()} of shard {shard} at num {command.num}"
-                return error(Code.REFUSED, f"{what}: it is {record.state.name.lower()} at num {record.num}")
             case Action.STAGE | Action.INSTALL_ANEW:
                 self._ensure_format(txn)
                 record = self._stage_anew(txn, shard, record, incarnation_of(command.num), command.num)
@@ -196,23 +196,19 @@ class GroupMachine(VersionedMachine):
                 self.put_record(txn, shard, gone._replace(gid=record.gid, addresses=record.addresses))
         match command:
             case Freeze():
-                if action is Action.FREEZE:
-                    if command.gid == NOBODY and record.rows:
-                        return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
-                    record = _as_of(record, now_ms)._replace(
-                        state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
-                    )
-                    self.put_record(txn, shard, record)
-                elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
-                    record = _as_of(record, now_ms)
-                return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
+                return self._freeze(txn, record, command, action, at.time_ms)
             case InstallChunk():
-                return self._stage(txn, shard, record, after, page)
+                return self._stage(txn, shard, record, command.after, page)
+            case LiveChunk():
+                return self._stage_live(txn, record, command, patches, page)
+            case Note():
+                self.notes.begin(shard, scope_of(shard, record), at.position.index, at.time_ms)
+                return [int(Code.OK), record.rows, record.size]
             case Install():
                 return (
                     [int(Code.OK)]
                     if action is Action.AGAIN
-                    else self._install(txn, shard, record, command.summary, now_ms)
+                    else self._install(txn, shard, record, command.summary, at.time_ms)
                 )
             case DeleteShard() | Revoke():
                 return [int(Code.OK)]
@@ -221,7 +217,21 @@ class GroupMachine(VersionedMachine):
                     self._keep(txn, shard, record, command.num)
                 return [int(Code.OK)]
 
+    def _freeze(self, txn: WriteTxn, record: ShardRecord, command: Freeze, action: Action, now_ms: int) -> list[Any]:
+        shard = command.shard
+        if action is Action.FREEZE:
+            if command.gid == NOBODY and record.rows:
+                return error(Code.REFUSED, f"cannot unassign shard {shard}: it holds {record.rows} keys")
+            record = _as_of(record, now_ms)._replace(
+                state=State.FROZEN, num=command.num, gid=command.gid, addresses=command.addresses
+            )
+            self.put_record(txn, shard, record)
+        elif command.level >= features.FREEZES_TELL_TIME:  # only the reply: nothing changes
+            record = _as_of(record, now_ms)
+        return [int(Code.OK), pack_summary(summary_of(txn, shard, record))]
+
     def _keep(self, txn: WriteTxn, shard: int, record: ShardRecord, num: int) -> None:
+        self.notes.shards.pop(shard, None)
         if record.state is State.FROZEN:
             # A group that an operator has given up may have served a copy. Skip the numbers that it has used, so that no
             # token of a lock comes twice, and its watchers start again.
@@ -238,6 +248,7 @@ class GroupMachine(VersionedMachine):
         return fresh
 
     def _retire(self, txn: WriteTxn, shard: int, record: ShardRecord) -> None:
+        self.notes.shards.pop(shard, None)
         txn.put(GARBAGE, scope_of(shard, record), b"")
 
     def _stage(self, txn: WriteTxn, shard: int, record: ShardRecord, after: bytes, page: CheckedPage) -> list[Any]:
@@ -245,18 +256,41 @@ class GroupMachine(VersionedMachine):
             return error(Code.RESUME, record.position)
         if not page.last:
             return [int(Code.OK), record.position]
+        self.put_record(txn, shard, self._store_page(txn, shard, record, page)._replace(position=page.last))
+        return [int(Code.OK), page.last]
+
+    def _stage_live(
+        self,
+        txn: WriteTxn,
+        record: ShardRecord,
+        chunk: LiveChunk,
+        patches: list[tuple[bytes, bytes]],
+        page: CheckedPage,
+    ) -> list[Any]:
+        shard = chunk.shard
+        if chunk.after != record.position:
+            return error(Code.RESUME, record.position)
+        if chunk.reached:
+            record = self._store_page(txn, shard, store_patches(txn, shard, record, patches), page)
+            self.put_record(txn, shard, record._replace(position=chunk.reached))
+        elif record.position:
+            if restarts_of(record) >= RESTARTS_MAX:
+                return error(Code.REFUSED, f"the copy of shard {shard} was started {RESTARTS_MAX} times")
+            record = self._stage_anew(txn, shard, record, record.incarnation + 1, record.num)
+        return [int(Code.OK), record.rows, record.size]
+
+    def _store_page(self, txn: WriteTxn, shard: int, record: ShardRecord, page: CheckedPage) -> ShardRecord:
+        """Returns the record with the new counts."""
         scope, rows = scope_of(shard, record), page.rows
         store_rows(txn, scope, rows)
         if page.sessions:
             sessions.import_sessions(txn, scope, page.sessions)
         total = (record.hash + sum(rows.hashes())) % versioned.HASH_MODULUS
-        record = record._replace(rows=record.rows + len(rows.keys), size=record.size + rows.size(), hash=total)
-        self.put_record(txn, shard, record._replace(position=page.last))
-        return [int(Code.OK), page.last]
+        return record._replace(rows=record.rows + len(rows.keys), size=record.size + rows.size(), hash=total)
 
     def _install(self, txn: WriteTxn, shard: int, record: ShardRecord, wanted: Summary, now_ms: int) -> list[Any]:
         """Serve the copy, if its summary is the one that the source sent."""
-        if record.position < wanted.last:
+        if record.position < wanted.last or is_live_position(record.position):
             return error(Code.RESUME, record.position)
         record = record._replace(changes=wanted.changes, removed=wanted.removed, time_ms=wanted.time_ms)
         record = record._replace(floor=wanted.floor)
@@ -268,7 +302,7 @@ class GroupMachine(VersionedMachine):
             return error(
                 Code.REFUSED,
                 f"shard {shard}: {staged.rows} rows, {staged.sessions} sessions staged, not the source's "
-                f"{wanted.rows}, {wanted.sessions}, or their contents differ; the copy starts again",
+                f"{wanted.rows}, {wanted.sessions}, {COPY_DIFFERS}",
             )
         scope = scope_of(shard, record)
         sessions.finish_import(txn, scope, wanted.tick, wanted.horizon)
@@ -280,7 +314,7 @@ class GroupMachine(VersionedMachine):
         if stored_shards(txn) is None:
             txn.put(GROUP, _FORMAT_KEY, dumps([FORMAT, self._shards]))
 
-    # --- reading a frozen shard --------------------------------------------------------------------------------------
+    # --- reading a shard that moves ----------------------------------------------------------------------------------
 
     def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: the entries after position `after`, first rows, then sessions. Raises
@@ -303,6 +337,19 @@ class GroupMachine(VersionedMachine):
         page = read_page(txn, scope_of(shard, record), after, max_bytes)
         return shard_reply(summary_of(txn, shard, record), page, after)
 
+    def read_live(
+        self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
+    ) -> list[Any]:
+        """The reply to READ_LIVE. `txn` must be the leader's latest view, which its notes describe. Raises `CodecError`."""
+        record = self.record(txn, self.checked_shard(txn, shard))
+        if is_frozen_position(after):
+            raise CodecError("not the position of a live copy")
+        action = TABLE[record.state, Event.FREEZE, relation(num, record.num)]
+        if refusal := _refusal(action, "copy", shard, num, record):
+            return refusal
+        end = summary_of(txn, shard, record).last if record.state is State.FROZEN else None
+        return live_reply(txn, self.notes.of(shard, scope_of(shard, record)), end, after, max_bytes, rows_first)
+
     # --- garbage -----------------------------------------------------------------------------------------------------
 
     def background(self, txn: WriteTxn, budget: int) -> bool:
@@ -319,6 +366,29 @@ class GroupMachine(VersionedMachine):
         if removed < budget:
             txn.delete(GARBAGE, scope)
         return txn.last(GARBAGE) is not None
+
+
+def _carried(command: Control, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
+    """The patches and the entries of a command; only chunks have any. Raises `CodecError`."""
+    if isinstance(command, LiveChunk):
+        return checked_chunk(command, shards)
+    after, entries = (command.after, command.entries) if isinstance(command, InstallChunk) else (b"", b"")
+    return [], checked_page(entries, after, command.shard, shards)
+
+
+def _refusal(action: Action, step: str, shard: int, num: int, record: ShardRecord) -> list[Any] | None:
+    """The reply, if the action is only to reply with an error."""
+    match action:
+        case Action.STALE:
+            return error(Code.STALE, record.num)
+        case Action.GONE:
+            return error(Code.GONE)
+        case Action.INSTALLED:
+            return error(Code.INSTALLED)
+        case Action.REFUSE:
+            what = f"{step} of shard {shard} at num {num}"
+            return error(Code.REFUSED, f"{what}: it is {record.state.name.lower()} at num {record.num}")
+    return None
 
 
 def _as_of(record: ShardRecord, now_ms: int) -> ShardRecord:

@@ -21,6 +21,7 @@ from shardkv.codes import Code, bad_request, error
 from shardkv.config import shard_of
 from shardkv.limits import MAX_PAGE_BYTES, MAX_PAGE_ROWS, KeysInSeveralShards, checked_shard
 from shardkv.machine import expiry, reasons, versioned
+from shardkv.machine.notes import Notes
 from shardkv.machine.shards import SHARDS, ShardRecord, State, decode_record, encode_record, recorded, scope_of
 from shardkv.machine.watches import ChangesElsewhere, RecentKeys, Watch, Watchers
 from shardkv.protocol import (
@@ -36,7 +37,9 @@ from shardkv.protocol import (
     Keep,
     KeyCommand,
     ListShards,
+    LiveChunk,
     Method,
+    Note,
     Put,
     RaiseFloor,
     Revoke,
@@ -61,7 +64,7 @@ from shardkv.replies import ShardStatus
 from shardkv.store.engine import ReadTxn, WriteTxn
 from shardkv.store.records import u16
 
-Control = Freeze | InstallChunk | Install | DeleteShard | Keep | Revoke
+Control = Freeze | InstallChunk | Install | Note | LiveChunk | DeleteShard | Keep | Revoke
 """The commands that move shards."""
 
 EXPIRE_EVERY_MS = 50
@@ -148,6 +151,7 @@ class VersionedMachine:
         """With the view for which they are valid."""
         self._debt = expiry.Debt()
         self._recent: dict[int, RecentKeys] = {}
+        self.notes = Notes()
         self.watchers: Watchers | ChangesElsewhere | None = None
         """The server's requests that wait for a change."""
 
@@ -157,12 +161,18 @@ class VersionedMachine:
         """The number of shards of the cluster. It never changes."""
         raise NotImplementedError
 
-    def control(self, txn: WriteTxn, command: Control, now_ms: int) -> list[Any]:
-        """Apply a command that moves a shard. `now_ms` is the group's time. Returns the reply."""
+    def control(self, txn: WriteTxn, command: Control, at: AppliedAt) -> list[Any]:
+        """Apply a command that moves a shard. Returns the reply."""
         return _not_sharded()
 
     def read_shard(self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int) -> list[Any]:
         """The reply to READ_SHARD: a page of a frozen shard. Raises `CodecError`."""
+        return _not_sharded()
+
+    def read_live(
+        self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
+    ) -> list[Any]:
+        """The reply to READ_LIVE: a page of a live copy. Raises `CodecError`."""
         return _not_sharded()
 
     def enter_epoch(self, txn: WriteTxn, epoch: int) -> bool:
@@ -208,12 +218,18 @@ class VersionedMachine:
         remember it (`shardkv.raftlog.sessions`)."""
         return not _too_new(command, self._decode(txn, command)[1], level)
 
+    def _state_replaced(self) -> None:
+        """A snapshot was installed (`shardkv.raftlog.rsm`). The notes lack the entries that it has skipped."""
+        self.notes = Notes()
+
     def apply(self, txn: WriteTxn, command: bytes, at: AppliedAt, tick: int | None) -> bytes:
         """See `StateMachine.apply`. The reply is encoded."""
         last = self._last
         _, found, shard = last if last[0] is command else self._decode(txn, command)
         if at.level < LEVEL and (why := _too_new(command, found, at.level)):
             return dumps(error(Code.BAD_REQUEST, why))
+        if self.notes.shards:
+            self.notes.enter(at.position.index, at.time_ms)
         work = versioned.APPLY.get(type(found))
         if work is None:
             return self._apply_other(txn, command, found, at)
@@ -273,7 +289,7 @@ class VersionedMachine:
             return dumps([int(Code.OK), more])
         for scope in [scope for scope in self._starts[1] if scope.startswith(u16(found.shard))]:
             del self._starts[1][scope]
-        reply = self.control(txn, found, at.time_ms)
+        reply = self.control(txn, found, at)
         if self.watchers is not None:
             self.watchers.look_again(found.shard)
         return dumps(reply)
@@ -302,6 +318,7 @@ class VersionedMachine:
         if recent is None or (recent.scope, recent.last) != (scope_of(shard, record), record.changes):
             recent = self._recent[shard] = RecentKeys(scope_of(shard, record), record.changes)
         contents = self._changing[shard] = versioned.Contents(shard, record, recent)
+        contents.notes = self.notes.of(shard, contents.scope)
         return contents
 
     def settle(self, txn: WriteTxn) -> None:
@@ -419,6 +436,8 @@ class VersionedMachine:
                     return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
                 case Method.READ_SHARD:
                     return self.read_shard(txn, *args)
+                case Method.READ_LIVE:
+                    return self.read_live(txn, *args)
                 case Method.TTL | Method.EXPIRY:
                     return self.ttl(txn, args[0], now_ms, as_time=method == Method.EXPIRY)
                 case Method.WATCH | Method.CHANGES:

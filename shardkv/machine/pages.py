@@ -42,8 +42,8 @@ ROW = b"\0"
 SESSION = b"\1"
 """The position of a session is this and its name."""
 
-_ENTRY_OVERHEAD_BYTES = 16
-_LEAST_ROW = encode_row(1, b"")
+ENTRY_OVERHEAD_BYTES = 16
+LEAST_ROW = encode_row(1, b"")
 _EXPIRING = b"\x80"
 """Stored rows that expire are not below this, and all others are."""
 
@@ -66,7 +66,7 @@ def page_of(
     items: list[bytes] = []
     room = max_bytes
     for kind, entries, begin in ((ROW, rows, skip), (SESSION, then, 0)):
-        overhead = _ENTRY_OVERHEAD_BYTES + len(kind) - begin
+        overhead = ENTRY_OVERHEAD_BYTES + len(kind) - begin
         for name, payload in islice(entries, MAX_COPY_ROWS - len(items) // 2):
             room -= len(name) + len(payload) + overhead
             if room < 0 and items:
@@ -133,7 +133,7 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
     rows = Rows([position[1:] for position in positions[:count]], payloads[:count])
     known = count if _all_valid(rows, shard, shards) else 0
     for position, payload in zip(positions[known:], payloads[known:], strict=True):
-        _check_entry(position, payload, shard, shards)
+        check_entry(position, payload, shard, shards)
     if positions and positions[0] <= after:
         raise CodecError("the entries of a chunk do not follow its position")
     found = [(position[1:], payload) for position, payload in zip(positions[count:], payloads[count:], strict=True)]
@@ -141,7 +141,7 @@ def checked_page(entries: bytes, after: bytes, shard: int, shards: int) -> Check
 
 
 def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
-    """True only if `_check_entry` accepts each row."""
+    """True only if `check_entry` accepts each row."""
     keys, payloads = rows
     if not keys:
         return True
@@ -150,13 +150,14 @@ def _all_valid(rows: Rows, shard: int, shards: int) -> bool:
         max(map(len, keys)) <= MAX_KEY_BYTES
         and min(lengths) >= VERSION_BYTES
         and max(lengths) <= VERSION_BYTES + MAX_VALUE_BYTES
-        and min(payloads) >= _LEAST_ROW
+        and min(payloads) >= LEAST_ROW
         and all(is_row(payload, MAX_VALUE_BYTES) for _, payload in rows.expiring())
         and all_in_shard(keys, shard, shards)
     )
 
 
-def _check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> None:
+def check_entry(position: bytes, payload: bytes, shard: int, shards: int) -> None:
+    """Raise `CodecError` unless the entry can belong to `shard`, one of `shards`."""
     kind, name = position[:1], position[1:]
     if kind == ROW and len(name) <= MAX_KEY_BYTES:
         if shard_of(name, shards) != shard or not is_row(payload, MAX_VALUE_BYTES):

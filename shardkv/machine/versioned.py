@@ -38,6 +38,7 @@ from shardkv.limits import (
     MAX_VALUE_BYTES,
     MAX_WORK_BYTES,
 )
+from shardkv.machine.notes import ShardNotes
 from shardkv.machine.reasons import Reason, impossible
 from shardkv.machine.shards import ShardRecord, scope_of
 from shardkv.machine.watches import RecentKeys
@@ -168,6 +169,7 @@ class Contents:
         "floor",
         "hash",
         "next_expiry_ms",
+        "notes",
         "recent",
         "removed",
         "rows",
@@ -191,10 +193,14 @@ class Contents:
         self.expiring = 0
         """How many rows that expire were added here. See `ROW_WORK_BYTES`. A renewal adds none."""
         self.recent = recent if recent is not None else RecentKeys(self.scope, record.changes)
+        self.notes: ShardNotes | None = None
+        """While the shard is copied. Unlike `recent` it also gets the keys of which only the expiry changes."""
         self._before = record
 
     def count(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """The row of a key has changed. None stands for no row."""
+        if self.notes is not None:
+            self.notes.add(key, 0 if old is None else len(old))
         if new is not None and old is not None:
             self.size += len(new) - len(old)
             self.hash += row_hash(key, new) - row_hash(key, old)

@@ -50,6 +50,7 @@ REPLY = failpoint("reply", "the reply to a write is known, but not sent yet")
 
 # Python 3.11 takes long to find the member of an enum.
 _GET, _WRITE, _MOVE, _READ_SHARD = Method.GET, Method.WRITE, Method.MOVE, Method.READ_SHARD
+_READ_LIVE = Method.READ_LIVE
 _READS, _READS_ANYWHERE, _WRITES, _WATCHES = Way.READ, Way.READ_ANYWHERE, Way.WRITE, Way.WATCH
 
 _OK, _WRONG_GROUP = int(Code.OK), int(Code.WRONG_GROUP)
@@ -153,6 +154,8 @@ class GroupServer:
                     self._expire_first(call, lambda _: self._read(call, min(now_ms, self.group.time_ms())))
                 elif type(found) is not list:
                     call.reply(self._not_read(found))
+                elif call.method == _READ_LIVE:
+                    call.reply(self.page_reply(found))
                 elif not anywhere:
                     if found[0] != _WRONG_GROUP:
                         self._count()

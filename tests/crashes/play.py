@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 
 import trio
@@ -28,6 +29,7 @@ from shardkv.tools.sim.points import kill_all, watching
 from shardkv.tools.sim.watch import Watch
 from shardkv.tools.sim.world import SimWorld, sub_rng
 from shardkv.tools.simnet.virtual_time import run_virtual
+from shardkv.tools.swarm.ledger import Ledger, WatchedMachine
 
 PATIENCE_S = 0.5
 """The caller's deadline. If all three controllers crash, they come back only after it: then the caller hears `Maybe`."""
@@ -38,6 +40,9 @@ LATE_S = 3.0
 """How long the groups may be behind what the controllers have noted. Only what stays is a fault."""
 WRITE_S = 0.02
 """The deadline of a write during the change. The client would ask for a frozen shard again and again."""
+PAGE_BYTES = 400
+LAST_KEY = b"z" * 200
+"""A key that begins so makes its shard larger than a page, so it moves live. All later writes come before it, as patches."""
 LIMITS = NodeLimits(flush_idle_s=0.08)
 """So that snapshots are written in the middle of the change."""
 
@@ -59,7 +64,16 @@ class Play:
     def __init__(self, world: SimWorld, change: str, shards: int, choose: Choice) -> None:
         world._watch = Watch()
         self.world, self.change, self.shards, self.choose = world, change, shards, choose
-        self.cluster = SimCluster(world, replicas=1, shards=shards, service=True, limits=LIMITS)
+        self.ledger = Ledger(exactly_once=False, strict=True)
+        self.cluster = SimCluster(
+            world,
+            replicas=1,
+            shards=shards,
+            service=True,
+            limits=LIMITS,
+            page_bytes=PAGE_BYTES,
+            machine_of=partial(WatchedMachine, ledger=self.ledger),
+        )
         self.controllers = self.cluster.group(0)
         self.control, self.kv = self.cluster.controller_client(), self.cluster.client()
         self.request = self.control.request_id()
@@ -78,7 +92,7 @@ class Play:
         self.old = await self.control.query()
         self.goal = self.old.join({2: server_names(2, 1)}) if self.change == "join" else self.old.leave([2])
         for shard in range(self.shards):
-            await self.write(shard)
+            await self.write(shard, prefix=LAST_KEY)
         await self.until(self.is_over, "the first configuration is not cleaned up")
         await self.change_with_crash()
         await self.check()
@@ -162,10 +176,10 @@ class Play:
         await trio.sleep(0.01)  # what is on its way to the target is lost
         self.world.net.heal()
 
-    async def write(self, shard: int, deadline_s: float = END_S) -> None:
-        keys = (b"%d" % number for number in self.numbers)
+    async def write(self, shard: int, deadline_s: float = END_S, prefix: bytes = b"") -> None:
+        keys = (prefix + b"%d" % number for number in self.numbers)
         key = next(key for key in keys if shard_of(key, self.shards) == shard)
-        self.written[key] = await self.kv.put(key, key, deadline_s=deadline_s)
+        self.written[key] = await self.kv.put(key, key, ttl=3600, deadline_s=deadline_s)
 
     async def keep_writing(self) -> None:
         """Into the shards that move, while a controller works on them."""
@@ -206,6 +220,7 @@ class Play:
     async def check(self) -> None:
         if not self.crashed.is_set():
             need(self.told == ("Refused" if self.change == "cancel" else "OK"), f"the caller is told {self.told}")
+            need(self.ledger.live_chunks, "no shard has moved live")
         await self.check_recovered()
         now = await self.control.query()
         ends = {"OK": self.goal, "Refused": self.goal.keeping(self.old, set(range(self.shards))), "": self.old}

@@ -93,6 +93,7 @@ READS: dict[Method, list[Any]] = {
     Method.GET_MANY: [[b"key", b"other"]],
     Method.SCAN: [0, b"", None, 10, 1000],
     Method.READ_SHARD: [0, 2, b"", 1000],
+    Method.READ_LIVE: [0, 2, b"", 1000, False],
     Method.STATUS: [],
     Method.TTL: [b"key"],
     Method.EXPIRY: [b"key"],

@@ -11,6 +11,7 @@ from tests.mutants.backup_bugs import BACKUPS
 from tests.mutants.fencing_bugs import FENCING
 from tests.mutants.identity_bugs import IDENTITIES
 from tests.mutants.link_bugs import LINKS
+from tests.mutants.live_move_bugs import LIVE_MOVES
 from tests.mutants.member_bugs import MEMBERS
 from tests.mutants.planting import Edit, Mutant
 from tests.mutants.raft_bugs import RAFT
@@ -452,8 +453,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.machine.group_machine",
-                "                    if command.gid == NOBODY and record.rows:",
-                "                    if False:",
+                "if command.gid == NOBODY and record.rows:",
+                "if False:",
             ),
             Edit("shardkv.ctrler.controller", "if not new.groups:\n", "if False:\n"),
         ),
@@ -464,9 +465,8 @@ CONTROLLERS = (
         (
             Edit(
                 "shardkv.machine.group_machine",
-                "        if record.position < wanted.last:\n            return error(Code.RESUME, record.position)\n"
-                "        record = record",
-                "        record = record",
+                "if record.position < wanted.last or ",
+                "if ",
             ),
             Edit("shardkv.machine.group_machine", "        if staged != wanted:\n", "        if False:\n"),
             Edit(
@@ -476,8 +476,8 @@ CONTROLLERS = (
             ),
             Edit(
                 "shardkv.ctrler.moves",
-                "            if reached is None or reached < summary.last:\n",
-                "            if reached is None:\n",
+                " or reached < summary.last",
+                "",
             ),
         ),
     ),
@@ -614,5 +614,16 @@ CLIENTS = (
 
 MUTANTS: dict[str, Mutant] = {
     mutant.name: mutant
-    for mutant in (*RAFT, *MEMBERS, *LINKS, *MACHINES, *CONTROLLERS, *CLIENTS, *BACKUPS, *FENCING, *IDENTITIES)
+    for mutant in (
+        *RAFT,
+        *MEMBERS,
+        *LINKS,
+        *MACHINES,
+        *CONTROLLERS,
+        *CLIENTS,
+        *BACKUPS,
+        *FENCING,
+        *IDENTITIES,
+        *LIVE_MOVES,
+    )
 }

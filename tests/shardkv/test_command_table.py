@@ -25,6 +25,11 @@ WORDS = {
     p.Freeze: (p.Freeze(0, 2, 2, ("a:1",)), "freeze shard 0 for group 2 (change 2)"),
     p.InstallChunk: (p.InstallChunk(1, 2, b"", b""), "copy shard 1: how much has arrived? (change 2)"),
     p.Install: (p.Install(1, 2, EMPTY_SUMMARY), "install shard 1 with 0 keys (change 2)"),
+    p.Note: (p.Note(0, 2), "note which keys of shard 0 change, while it is copied and served (change 2)"),
+    p.LiveChunk: (
+        p.LiveChunk(1, 2, b"", b"", b"", b""),
+        "copy shard 1 live: drop what has arrived, and start again (change 2)",
+    ),
     p.DeleteShard: (p.DeleteShard(1, 2), "drop shard 1 unless it is served here (change 2)"),
     p.Keep: (p.Keep(0, 2), "keep shard 0 here (change 2 is cancelled)"),
     p.Revoke: (p.Revoke(0, 1), "revoke shard 0, even if it is served here (change 1)"),
@@ -84,7 +89,7 @@ def test_a_command_is_known_by_its_first_bytes(kind):
             kind.cls
         ]
         assert p.moves_shards(data) == (kind.cls not in (p.Put, p.Delete, p.Transact))
-        assert p.grows(data) == (kind.cls in (p.Put, p.Transact, p.InstallChunk))
+        assert p.grows(data) == (kind.cls in (p.Put, p.Transact, p.InstallChunk, p.LiveChunk))
         if kind.sender is Sender.CONTROLLERS:
             assert p.moves_shards(p.in_epoch(7, data)) and p.grows(p.in_epoch(7, data)) == p.grows(data)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from shardkv.shell import command
+from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.cli.common import Group, client_options, known_peers, one_line_errors, put_out, run, with_cluster
 from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.common.failure import USAGE, fail, warn
@@ -26,6 +28,8 @@ CHANGE_DEADLINE_S = 60.0
 QUERY_DEADLINE_S = 10.0
 SILENT_S = 2.0
 """If a group takes longer than this for a step of a change, the command says so."""
+SHOW_S = 0.5
+"""How often the progress bar is drawn."""
 
 
 def ask_controllers(folder: Path, connect: str | None, work: Callable[[ControllerClient], Awaitable[T]]) -> T:
@@ -88,7 +92,8 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     \b
     Example: shardkv ctrl status
     --json: current, next, cancelled, cleaned, trouble, steps [[shard, step, gid, age in seconds]], waiting [request],
-    left {gid: shards that are still to be deleted there}.
+    left {gid: shards that are still to be deleted there}, copies [[shard, phase, bytes copied, bytes]],
+    moved [shards, bytes], fallbacks (to a frozen copy, since this controller started).
     """
     limit = deadline or QUERY_DEADLINE_S
 
@@ -105,8 +110,12 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
         click.echo(f"configuration {found['current']}, {what}")
     else:
         click.echo(f"configuration {found['current']}, no change runs")
-    for shard, step, gid, age in found["steps"]:
-        click.echo(f"  shard {shard}: {step} at group {gid} for {age:.1f} s")
+    for line in shard_lines(found):
+        click.echo(line)
+    if found.get("fallbacks"):
+        click.echo(
+            f"  moves that fell back to a frozen copy: {found['fallbacks']} (the leading controller's log says why)"
+        )
     if found["trouble"]:
         click.echo(f"  trouble: {found['trouble']}")
     for request in found["waiting"]:
@@ -168,7 +177,7 @@ def _carry_out(
         import trio
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_name_silent_groups, client)
+            nursery.start_soon(_show_progress, client)
             num = await change(client, deadline or CHANGE_DEADLINE_S)
             nursery.cancel_scope.cancel()
         return num
@@ -177,21 +186,35 @@ def _carry_out(
     put_out({"num": num}) if as_json else click.echo(f"configuration {num}")
 
 
-async def _name_silent_groups(client: ControllerClient) -> None:
-    """While a change runs, say which groups it waits for: their peers may not have been started."""
+async def _show_progress(client: ControllerClient) -> None:
+    """While a change runs, say which groups it waits for: their peers may not have been started. A terminal also gets a
+    progress bar."""
+    from shutil import get_terminal_size
+
     import trio
 
     from shardkv.errors import KvError
+    from shardkv.tools.cli.backup import CLEAR
+
+    def draw(line: str) -> None:
+        if sys.stderr.isatty():
+            click.echo(CLEAR + line[: get_terminal_size().columns - 1], err=True, nl=False, color=True)
 
     named: set[int] = set()
-    while True:
-        await trio.sleep(SILENT_S)
-        with suppress(KvError):  # if the controllers are silent, the change itself says so
-            steps = (await client.status())["steps"]
-            silent = {gid for _, step, gid, age in steps if age >= SILENT_S and step not in ("copy", "recover")}
-            for gid in sorted(silent - named):
-                warn(f"the change waits for group {gid}: are all its peers running?")
-            named |= silent
+    try:
+        while True:
+            await trio.sleep(SHOW_S if sys.stderr.isatty() else SILENT_S)
+            with suppress(KvError):  # if the controllers are silent, the change itself says so
+                found = await client.status()
+                steps = found["steps"]
+                silent = {gid for _, step, gid, age in steps if age >= SILENT_S and step not in ("copy", "recover")}
+                for gid in sorted(silent - named):
+                    draw("")
+                    warn(f"the change waits for group {gid}: are all its peers running?")
+                named |= silent
+                draw(progress_bar(found))
+    finally:
+        draw("")
 
 
 @ctrl.command()

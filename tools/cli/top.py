@@ -19,6 +19,7 @@ import trio
 
 from shardkv.errors import KvError
 from shardkv.raftlog.net.base import NetworkError
+from shardkv.tools.cli.change_progress import shard_lines
 from shardkv.tools.cli.common import dir_option, json_option, need_original, one_line_errors, put_out, run
 from shardkv.tools.cli.streams import rich_console
 from shardkv.tools.cluster.local import LocalCluster
@@ -260,9 +261,7 @@ def _change_lines(change: dict[str, Any] | None) -> list[Text]:
     if change["next"] <= change["current"]:
         return [Text(f"configuration {change['current']}, no change runs")]
     lines = [Text(f"configuration {change['current']}, changing to {change['next']}", "yellow")]
-    lines += [
-        Text(f"  shard {shard}: {step} at group {gid} for {age:.1f} s") for shard, step, gid, age in change["steps"]
-    ]
+    lines += map(Text, shard_lines(change))
     if change["trouble"]:
         lines.append(Text(f"  trouble: {change['trouble']}", "bold red"))
     return lines

@@ -20,6 +20,8 @@ from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.settings import PeerSettings
 from shardkv.protocol import Install
 from shardkv.raftlog import storage
+from shardkv.raftlog.machine import AppliedAt
+from shardkv.raftlog.types import ZERO
 from shardkv.shard_copy import EMPTY_SUMMARY
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.cluster.errors import ClusterError, Tell
@@ -56,7 +58,7 @@ class _NewPeer:
         """Give it the shards that its group owns, empty."""
         with self._state.write() as txn:
             for shard in config.shards_of(self._settings.gid):
-                reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), 0)
+                reply = self._machine.control(txn, Install(shard, config.num, EMPTY_SUMMARY), AppliedAt(ZERO))
                 assert reply == [Code.OK], reply
 
     def add(self, rows: Mapping[int, list[Row]]) -> None:

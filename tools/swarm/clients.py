@@ -120,6 +120,7 @@ class Liar:
             Method.WATCH: [shard, rng.choice((b"", b"k0")), rng.random() < 0.3, rng.choice((None, 0, self.number()))],
             Method.SCAN: [shard, b"", None, self.number(), self.number()],
             Method.READ_SHARD: [shard, self.number(), b"", self.number()],
+            Method.READ_LIVE: [shard, 1, b"", 100, False],
             Method.WRITE: [*rng.choice(([0] * 4, [self.number() for _ in range(4)])), self.command()],
             Method.MOVE: [0, 0, 0, 0, self.command()],
         }

@@ -9,15 +9,27 @@ it does not show that a row has been lost or has never arrived.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from shardkv.codes import Code
 from shardkv.machine import versioned
-from shardkv.machine.group_machine import GroupMachine
+from shardkv.machine.group_machine import COPY_DIFFERS, GroupMachine
 from shardkv.machine.kv_machine import VersionedMachine
 from shardkv.machine.shards import State, scope_of
-from shardkv.protocol import Delete, Expire, Freeze, Install, InstallChunk, Put, SetStep, Transact, decode_command
+from shardkv.protocol import (
+    Delete,
+    Expire,
+    Freeze,
+    Install,
+    InstallChunk,
+    LiveChunk,
+    Put,
+    SetStep,
+    Transact,
+    decode_command,
+)
 from shardkv.raftlog import sessions
 from shardkv.raftlog.codec import CodecError, loads
 from shardkv.raftlog.machine import AppliedAt
@@ -54,6 +66,12 @@ class Ledger:
         """(group, scope) of each copy of a shard that was begun with `wrong_pages`."""
         self.wrong_pages = False
         """While this is set, the sources of moves send another value instead of `RIGHT_VALUE`."""
+        self.damaged: set[tuple[int, int]] = set()
+        """(shard, change) of the moves that were sent a wrong value."""
+        self.live_chunks: dict[tuple[int, int, bytes, bytes], bool] = {}
+        """(shard, change, the positions before and after) of each page of a live copy -> whether it had patches."""
+        self.moved: set[tuple[int, int]] = set()
+        """(shard, change) of the shards that were installed with keys."""
         self.replicas = 0
         self._first: dict[int, tuple[int, int]] = {}
         """For each group, the highest log index that one of its peers has applied, and which peer was the first."""
@@ -92,6 +110,13 @@ class Ledger:
         levels = self.move_levels.setdefault((shard, num), {})
         levels.setdefault(gid, level)
         self._require(len({*levels.values()}) == 1, f"change {num} moves shard {shard} between levels: {levels}")
+
+    def move_marks(self) -> Counter[str]:
+        """How the shards with keys were moved."""
+        kinds = dict.fromkeys(self.moved, "move: frozen")
+        for (shard, num, _, _), patched in sorted(self.live_chunks.items(), key=lambda item: item[1]):
+            kinds[shard, num] = "move: live, with patches" if patched else "move: live"
+        return Counter(kinds.values())
 
     def applied(self, gid: int, at: LogId, replica: int, served: Callable[[], set[int]]) -> None:
         """A peer has applied a command that may change the owner of a shard. `served` returns the shards that the
@@ -151,9 +176,25 @@ class WatchedMachine(GroupMachine):
             if isinstance(found, Freeze | Install) and loads(reply)[0] == Code.OK:
                 self._ledger.handed_over(self._gid, found.shard, found.num, at.level)
             self._ledger.applied(self._gid, position, self._replica, lambda: served_by(self, txn))
-            if self._ledger.wrong_pages and isinstance(found, InstallChunk):
+            if self._ledger.wrong_pages and isinstance(found, InstallChunk | LiveChunk):
                 self._ledger.copies.add((self._gid, scope_of(found.shard, self.record(txn, found.shard))))
+            self._check_copy(txn, found, loads(reply))
         return reply
+
+    def _check_copy(self, txn: ReadTxn, command: Any, body: list[Any]) -> None:
+        """A copy that is refused and made again would hide a bug. So would a later write to a wrong row."""
+        ledger = self._ledger
+        if isinstance(command, LiveChunk) and body[0] == Code.OK:
+            ledger.live_chunks[command.shard, command.num, command.after, command.reached] = bool(command.patches)
+        if not isinstance(command, Install):
+            return
+        move, where = (command.shard, command.num), f"group {self._gid}, change {command.num}"
+        if body[0] == Code.REFUSED and body[1].endswith(COPY_DIFFERS):
+            ledger._require(move in ledger.damaged, f"{where}: {body[1]}")
+        elif body[0] == Code.OK and command.summary.rows:
+            ledger.moved.add(move)
+            wrong = list(_wrong_shard(self, txn, command.shard))
+            ledger._require(not wrong, f"{where}: installed {wrong}")
 
     def _note_batch(self, at: LogId, command: Transact, body: list[Any]) -> None:
         """Record the puts of a transaction from `put_many`. Only the keys of the history, "k...", never get a value twice."""
@@ -164,8 +205,17 @@ class WatchedMachine(GroupMachine):
 
     def read_shard(self, txn: ReadTxn, shard: Any, num: Any, after: Any, max_bytes: Any) -> list[Any]:
         """See `GroupMachine.read_shard` and `Ledger.wrong_pages`."""
-        reply = super().read_shard(txn, shard, num, after, max_bytes)
-        if self._ledger.wrong_pages and reply[0] == Code.OK:
+        return self._damaged(super().read_shard(txn, shard, num, after, max_bytes), shard, num)
+
+    def read_live(
+        self, txn: ReadTxn, shard: int, num: int, after: bytes, max_bytes: int, rows_first: bool
+    ) -> list[Any]:
+        """As `read_shard`."""
+        return self._damaged(super().read_live(txn, shard, num, after, max_bytes, rows_first), shard, num)
+
+    def _damaged(self, reply: list[Any], shard: int, num: int) -> list[Any]:
+        if self._ledger.wrong_pages and reply[0] == Code.OK and RIGHT_VALUE in reply[2]:
+            self._ledger.damaged.add((shard, num))
             reply[2] = reply[2].replace(RIGHT_VALUE, RIGHT_VALUE.upper())
         return reply
 
@@ -178,16 +228,24 @@ def served_by(machine: VersionedMachine, txn: ReadTxn) -> set[int]:
 def wrong_contents(machine: VersionedMachine, view: ReadTxn) -> Iterator[str]:
     """All differences between the rows of a peer and what its records say about them."""
     for shard in range(machine.shard_count(view)):
-        record = machine.record(view, shard)
-        if record.state not in (State.SERVING, State.FROZEN):
-            continue
-        scope = scope_of(shard, record)
-        rows = list(versioned.rows_from(view, scope, scope, prefix_stop(scope)))
-        total = sum(versioned.row_hash(key, payload) for key, payload in rows) % versioned.HASH_MODULUS
-        if (len(rows), total) != (record.rows, record.hash):
-            yield f"shard {shard}: {len(rows)} rows, its record says {record.rows}, or others"
-        counted = sessions.counters(view, scope)
-        clients = [name for name, _ in sessions.export_sessions(view, scope) if len(name) == 8]
-        ordered = {key[-8:] for key, _ in view.scan(sessions.ORDER, scope, prefix_stop(scope))}
-        if len(clients) != counted.sessions or ordered != set(clients):
-            yield f"shard {shard}: {len(clients)} sessions, {len(ordered)} in the order, {counted.sessions} counted"
+        yield from _wrong_shard(machine, view, shard)
+
+
+def _wrong_shard(machine: VersionedMachine, view: ReadTxn, shard: int) -> Iterator[str]:
+    record = machine.record(view, shard)
+    if record.state not in (State.SERVING, State.FROZEN):
+        return
+    scope = scope_of(shard, record)
+    rows = list(versioned.rows_from(view, scope, scope, prefix_stop(scope)))
+    total = sum(versioned.row_hash(key, payload) for key, payload in rows) % versioned.HASH_MODULUS
+    if (len(rows), total) != (record.rows, record.hash):
+        yield f"shard {shard}: {len(rows)} rows, its record says {record.rows}, or others"
+    expiring = {versioned.expiry_key(scope, key, payload) for key, payload in rows if payload[0] & 0x80}
+    indexed = {key for key, _ in view.scan(versioned.EXPIRY, scope, prefix_stop(scope))}
+    if expiring != indexed:
+        yield f"shard {shard}: {len(expiring)} rows expire, its expiry index has {len(indexed)}, or others"
+    counted = sessions.counters(view, scope)
+    clients = [name for name, _ in sessions.export_sessions(view, scope) if len(name) == 8]
+    ordered = {key[-8:] for key, _ in view.scan(sessions.ORDER, scope, prefix_stop(scope))}
+    if len(clients) != counted.sessions or ordered != set(clients):
+        yield f"shard {shard}: {len(clients)} sessions, {len(ordered)} in the order, {counted.sessions} counted"

@@ -17,6 +17,7 @@ from shardkv.tools.swarm import (
     downtime,
     everyday,
     half_working,
+    live_move,
     lost_leader,
     members,
     operations,
@@ -146,6 +147,13 @@ def _everyday(calm: Calm) -> Steps:
         calm.nemesis.happened(what)
 
 
+def _live_move(calm: Calm) -> Steps:
+    world, rng = calm.nemesis.world, calm.nemesis.world.rng("live move")
+    if rng.random() < live_move.SHARE:
+        phase = live_move.LiveMove(world, rng, calm.nemesis.mark, strict=calm.ledger.strict)
+        yield "a shard has moved while it was written", partial(_alone, world, phase.run)
+
+
 PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _drill,
     _downtime,
@@ -157,6 +165,7 @@ PHASES: tuple[Callable[[Calm], Steps], ...] = (
     _half_working,
     _bad_moment,
     _everyday,
+    _live_move,
 )
 """In this order."""
 

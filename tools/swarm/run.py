@@ -552,6 +552,8 @@ class Run:
         marks = {f"fault: {name}": count for name, count in self.nemesis.marks.items()}
         marks |= {f"core: {name}": count for name, count in self.watch.marks.items()}
         marks |= {f"world: {name}": 1 for name in features(self.shape)}
+        for name, count in self.ledger.move_marks().items():
+            marks[name] = marks.get(name, 0) + count
         if self.recipes.resets:
             marks["client: watch reset"] = self.recipes.resets
         for changer in self.changers:

@@ -222,7 +222,7 @@ def _drawn(seed: int, of: Streams, *, tcp: bool) -> Shape:
         groups=of("groups").choice((1, 2, 2, 2, 3)),
         replicas=of("replicas").choice((1, 2, 3, 3, 3, 3, 4, 5)),
         shards=of("shards").choice((1, 2, 4, 12)),
-        page_bytes=max(of("pages").choice((1, 60, 1 << 20)), least_page),
+        page_bytes=max(of("pages").choice((1, 30, 1 << 20)), least_page),
         clients=of("clients").randint(2, 5),
         keys=of("keys").choice((1, 2, 4, 8)),
         sessions=sessions,

@@ -94,6 +94,7 @@ def examples(address: str) -> dict[int, list[list[Any]]]:
         Method.CHANGES: watch,
         Method.LOCK_TURN: [b"k", ticket, 0, 1000],
         Method.READ_SHARD: [0, 2, b"", 1000],
+        Method.READ_LIVE: [0, 2, b"", 1000, False],
         Method.WRITE: write,
         Method.MOVE: write,
         Method.BACKUP_OPEN: [0, ticket],

@@ -238,6 +238,8 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
         ("in force", config.in_force_ms),
         ("deleted", step.delete_ms),
     ]
+    if step.copy_ms is not None and step.freeze_ms is not None and step.copy_ms < step.freeze_ms:  # a live copy
+        marks[1], marks[2] = marks[2], marks[1]
     known = [(name, ms) for name, ms in marks if ms is not None]
     if len(known) < 2 or (step.freeze_ms is None and step.install_ms is None):
         return "its steps are in none of these logs"

@@ -23,7 +23,7 @@ from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.judge.timeline import Configuration, configurations, one_cluster, read_trace
 from shardkv.tools.inspect.words import Row, key_meant
 
-_PHASES = {"freeze": 0, "installchunk": 1, "install": 2}
+_PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
 
 

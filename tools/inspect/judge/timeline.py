@@ -371,6 +371,7 @@ def config_writes(traces: Sequence[PeerTrace]) -> Iterator[tuple[ConfigRecord, C
 
 
 _STEPS = {
+    "note": "its copy begins, and it is still served",
     "freeze": "frozen, for group {gid}",
     "chunk": "its first rows arrive",
     "install": "installed, {rows} rows",

@@ -13,7 +13,7 @@ from shardkv.ctrler.config_store import TOKENS, unpack_grants
 from shardkv.machine import versioned
 from shardkv.machine.shards import scope_of
 from shardkv.peer.tokens import Grant
-from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, Put, Transact
+from shardkv.protocol import Command, Expire, Install, InstallChunk, KeyCommand, LiveChunk, Note, Put, Transact
 from shardkv.raftlog.authors import own
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.net.access import token_id
@@ -144,12 +144,13 @@ class _Subject:
             return self.key in command.keys
         if isinstance(command, KeyCommand):
             return command.key == self.key
-        if isinstance(command, InstallChunk):
+        if isinstance(command, InstallChunk | LiveChunk):
+            parts = (command.patches, command.entries) if isinstance(command, LiveChunk) else (command.entries,)
             try:
-                return any(name == ROW + self.key for name, _ in decode_entries(command.entries))
+                return any(name == ROW + self.key for part in parts for name, _ in decode_entries(part))
             except CodecError:
                 return False
-        return not isinstance(command, Expire)
+        return not isinstance(command, Expire | Note)
 
     def _version(self, player: Player) -> int | None:
         """The key's version: 0 if it is missing, None if the group does not hold the shard."""

@@ -18,6 +18,7 @@ from shardkv.protocol import (
     Install,
     InstallChunk,
     ListShards,
+    LiveChunk,
     Put,
     decode_command,
     prefixes,
@@ -36,7 +37,7 @@ PROBE = "probe"
 
 _TOLD = prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
 _MAY_TELL = re.compile(b"|".join(map(re.escape, _TOLD))).search
-_STEP_NAMES = {InstallChunk: "chunk", DeleteShard: "delete"}
+_STEP_NAMES = {InstallChunk: "chunk", LiveChunk: "chunk", DeleteShard: "delete"}
 
 
 def events_of(entry: Entry, *, controller: bool = False) -> list[Logged]:

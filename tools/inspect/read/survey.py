@@ -62,7 +62,7 @@ class Unapplied:
             self.members[entry.index] = members_in(entry)
         for move in events_of(entry):
             if isinstance(move, Move):
-                reached = move.num, move.step not in (PROBE, "chunk")
+                reached = move.num, move.step not in (PROBE, "chunk", "note")
                 self.moves[move.shard] = max(reached, self.moves.get(move.shard, reached))
 
 

@@ -114,9 +114,9 @@ def _entries(peer: OpenPeer) -> Iterator[Row]:
             run["from_ms"] = run["from_ms"] or entry.time_ms
             run["to_ms"] = entry.time_ms
         for found in events_of(entry, controller=peer.stamp.gid == 0):
-            if isinstance(found, Move) and found.step in (PROBE, "chunk"):
+            if isinstance(found, Move) and found.step in (PROBE, "chunk", "note"):
                 if found.step == PROBE or (found.shard, found.num) in chunks:
-                    continue  # only the first rows of a move are of interest
+                    continue  # only the first rows and the first note of a move are of interest
                 chunks.add((found.shard, found.num))
             if isinstance(found, Members):
                 found = replace(found, change=change_of_members(peer.log, peer.stamp.gid, entry))

@@ -37,6 +37,8 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     ListShards,
+    LiveChunk,
+    Note,
     Put,
     RaiseFloor,
     Revoke,
@@ -48,7 +50,7 @@ from shardkv.protocol import (
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import Entry, EntryKind, Membership
-from shardkv.shard_copy import decode_entries
+from shardkv.shard_copy import decode_entries, is_live_position
 from shardkv.store.engine import Engine, StoreError
 from shardkv.tools.inspect.read.readable import leader_in, members_before, members_in
 from shardkv.tools.inspect.words import Row, counted, is_text, named, quoted, safe, span
@@ -228,6 +230,10 @@ def _move(command: Command) -> str:
             return f"freeze shard {shard} for {_group(gid)} (change {num})"
         case InstallChunk(shard, num, _, entries):
             return f"copy shard {shard}: {_chunk(entries)} (change {num})"
+        case Note(shard, num):
+            return f"note which keys of shard {shard} change, while it is copied and served (change {num})"
+        case LiveChunk(shard, num):
+            return f"copy shard {shard} live: {_live_chunk(command)} (change {num})"
         case Install(shard, num, summary):
             return f"install shard {shard} with {counted(summary.rows, 'key')} (change {num})"
         case DeleteShard(shard, num):
@@ -255,6 +261,21 @@ def _chunk(entries: bytes) -> str:
     if not names:
         return "how much has arrived?"
     return f"{counted(keys, 'key')} and {counted(len(names) - keys, 'record')} of sessions"
+
+
+def _live_chunk(chunk: LiveChunk) -> str:
+    if not chunk.reached:
+        return "drop what has arrived, and start again"
+    try:
+        payloads = [payload for _, payload in decode_entries(chunk.patches)]
+    except CodecError:
+        return "a part that cannot be decoded"
+    deleted = payloads.count(b"")
+    parts = [_chunk(chunk.entries)] if chunk.entries else []
+    if payloads:
+        parts.append(f"{counted(len(payloads) - deleted, 'key')} changed and {deleted} deleted meanwhile")
+    text = ", ".join(parts) or "nothing new"
+    return text if is_live_position(chunk.reached) else f"{text}, up to the freeze"
 
 
 def _group(gid: int) -> str:

@@ -1,0 +1,118 @@
+"""The pages of a live copy: a shard is copied to another group while its source still serves it.
+
+Such a copy is at a *live position* (`shardkv.shard_copy.live_position`): a position among the rows, and a mark
+(`shardkv.machine.notes`). A page has further rows, and *patches* for the copied keys that have changed after the mark. A
+patch is the present row, or an empty payload if the key is gone.
+
+**The rule**: each key up to the position is the same at source and target, or has changed at the source after the mark.
+A page leads from one position for which this holds to the next, and the target takes it only at the first. So pages may be
+late, repeated, or from several controllers.
+
+When the shard is frozen and no patch is left, the page leads to an ordinary position. From there the move goes on as if
+the shard had been frozen from the start, and INSTALL compares the digests.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from shardkv.codes import Code, error
+from shardkv.limits import MAX_COPY_ROWS, MAX_ENTRIES_BYTES
+from shardkv.machine.notes import ShardNotes
+from shardkv.machine.pages import (
+    ENTRY_OVERHEAD_BYTES,
+    LEAST_ROW,
+    ROW,
+    CheckedPage,
+    Page,
+    check_entry,
+    checked_page,
+    read_page,
+)
+from shardkv.machine.shards import ShardRecord
+from shardkv.machine.versioned import HASH_MODULUS, ROWS, Contents, last_key
+from shardkv.protocol import LiveChunk
+from shardkv.raftlog.codec import CodecError
+from shardkv.shard_copy import decode_entries, encode_entries, is_frozen_position, live_position, split_position
+from shardkv.store.engine import ReadTxn, WriteTxn
+
+# --- at the source ---------------------------------------------------------------------------------------------------
+
+
+class _Patches(NamedTuple):
+    """Encoded patches, the mark up to which they bring the copy, and whether no other patch is left."""
+
+    entries: bytes
+    mark: int
+    complete: bool
+
+
+def _read_patches(txn: ReadTxn, notes: ShardNotes, position: bytes, mark: int, max_bytes: int) -> _Patches:
+    """At least one patch, if there is any."""
+    found: list[tuple[bytes, bytes]] = []
+    room = max_bytes
+    for key, changed, old_bytes in notes.after(mark, position[1:]) if position else []:
+        payload = txn.get(ROWS, notes.scope + key) or b""
+        room -= len(key) + max(len(payload), old_bytes) + ENTRY_OVERHEAD_BYTES  # the target must hash the old row
+        if (room < 0 and found) or len(found) == MAX_COPY_ROWS:
+            return _Patches(encode_entries(sorted(found)), mark, False)
+        found.append((ROW + key, payload))
+        mark = changed
+    return _Patches(encode_entries(sorted(found)), notes.until, True)
+
+
+def live_reply(
+    txn: ReadTxn, notes: ShardNotes | None, frozen_end: bytes | None, after: bytes, max_bytes: int, rows_first: bool
+) -> list[Any]:
+    """The reply to READ_LIVE. `frozen_end` is the last position of a frozen shard, None while the shard is served.
+    `rows_first` says what the page gets if its patches and rows are too large together."""
+    position, mark = split_position(after)
+    if notes is None or (position and not notes.since <= mark <= notes.until):
+        return error(Code.BEHIND, 0)
+    key = last_key(txn, notes.scope)
+    end = b"" if key is None else ROW + key
+    room = max_bytes // 2 if position < end else max_bytes
+    patches = _read_patches(txn, notes, position, mark, room)
+    is_final = frozen_end is not None and patches.complete
+    room = max(max_bytes // 2, max_bytes - len(patches.entries))
+    page = read_page(txn, notes.scope, position, room, with_sessions=is_final)
+    if len(patches.entries) + len(page.entries) > MAX_ENTRIES_BYTES:
+        if rows_first and frozen_end is None:
+            patches = _Patches(b"", mark, False)
+        else:
+            page = Page(b"", b"")
+    position = page.last or position
+    if is_final and frozen_end is not None:
+        reached, more = min(position, frozen_end), position < frozen_end  # the last copied keys may be gone
+    else:
+        reached, more = live_position(position, patches.mark), position < end or not patches.complete
+    return [int(Code.OK), patches.entries, page.entries, reached, more]
+
+
+# --- at the target ---------------------------------------------------------------------------------------------------
+
+
+def checked_chunk(chunk: LiveChunk, shards: int) -> tuple[list[tuple[bytes, bytes]], CheckedPage]:
+    """The patches as (key, payload), and the new entries. Raises `CodecError`."""
+    after, reached = split_position(chunk.after)[0], split_position(chunk.reached)[0]
+    page = checked_page(chunk.entries, after, chunk.shard, shards)
+    if is_frozen_position(chunk.after) or (reached != page.last if page.last else reached > after):
+        raise CodecError("the positions of a live chunk do not fit its entries")
+    patches = decode_entries(chunk.patches)
+    for position, payload in patches:
+        if position > after:
+            raise CodecError(f"a patch for a key that was not copied: {position!r:.60}")
+        check_entry(position, payload or LEAST_ROW, chunk.shard, shards)
+    return [(position[1:], payload) for position, payload in patches], page
+
+
+def store_patches(txn: WriteTxn, shard: int, record: ShardRecord, patches: list[tuple[bytes, bytes]]) -> ShardRecord:
+    """Patch the rows of a copy, and their expiry index, which no digest covers. Returns the record with the new counts."""
+    contents = Contents(shard, record)
+    for key, payload in patches:
+        old = txn.get(ROWS, contents.scope + key)
+        if payload:
+            contents.replace(txn, key, old, payload)
+        elif old is not None:
+            contents.remove(txn, key, old)
+    return record._replace(rows=contents.rows, size=contents.size, hash=contents.hash % HASH_MODULUS)

@@ -1,0 +1,94 @@
+"""Which keys of a shard have changed while it is copied to another group (`shardkv.machine.live_pages`).
+
+A *note* has a key and the *mark* of its last change. A mark is the index of a log entry and a count within that entry, so all
+peers give a change the same mark, and a new leader can continue a copy.
+
+**The rule**: notes are only in memory, and no stored state and no reply to a command depends on them. So a peer may lose
+them at any time. It must only know from which mark on it has all of them.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+NOTES_BYTES = 32 << 20
+"""The most memory for the notes of one peer. Its moving shards have equal parts, and drop their oldest notes."""
+NOTES_MS = 600_000
+"""Notes are dropped this long after the last NOTE. Controllers that were lost never end their move."""
+
+_NOTE_BYTES = 360
+"""The memory of a note, without the bytes of its key."""
+_COUNT_BITS = 32
+
+
+def _end_of(index: int) -> int:
+    """A mark above all changes of this entry, and below those of the next."""
+    return (index + 1) << _COUNT_BITS
+
+
+class ShardNotes:
+    """The notes of one shard. They cover all changes after the mark `since`, up to the mark `until`."""
+
+    def __init__(self, scope: bytes, index: int) -> None:
+        self.scope = scope
+        self.since = self.until = _end_of(index)
+        self.renewed_ms = 0
+        self.max_bytes = NOTES_BYTES
+        self._mark = _end_of(index - 1)
+        self._bytes = 0
+        self._keys: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
+
+    def enter(self, index: int) -> None:
+        """The next changes are those of this entry."""
+        if self.until != _end_of(index):
+            self._mark, self.until = _end_of(index - 1), _end_of(index)
+
+    def add(self, key: bytes, old_bytes: int) -> None:
+        """The row of a key has changed. It had `old_bytes` before."""
+        self._mark += 1
+        known = self._keys.pop(key, None)
+        if known is None:
+            self._bytes += len(key) + _NOTE_BYTES
+        self._keys[key] = self._mark, old_bytes if known is None else max(old_bytes, known[1])
+        while self._bytes > self.max_bytes:
+            oldest, (mark, _) = self._keys.popitem(last=False)
+            self._bytes -= len(oldest) + _NOTE_BYTES
+            self.since = max(self.since, mark)
+
+    def after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
+        """The keys up to `last_key` that have changed after `mark`, the oldest change first. Each comes with its mark, and
+        the size of its largest earlier row."""
+        found = []
+        for key, (changed, old_bytes) in reversed(self._keys.items()):
+            if changed <= mark:
+                break
+            if key <= last_key:
+                found.append((key, changed, old_bytes))
+        return found[::-1]
+
+
+class Notes:
+    """The notes of all shards of one peer."""
+
+    def __init__(self) -> None:
+        self.shards: dict[int, ShardNotes] = {}
+        self._index = 0
+
+    def begin(self, shard: int, scope: bytes, index: int, now_ms: int) -> None:
+        """Take notes for a shard after the entry `index`. Existing notes are kept."""
+        notes = self.shards[shard] = self.of(shard, scope) or ShardNotes(scope, index)
+        notes.renewed_ms = now_ms
+
+    def of(self, shard: int, scope: bytes) -> ShardNotes | None:
+        """The notes for this incarnation of a shard."""
+        notes = self.shards.get(shard)
+        return notes if notes is not None and notes.scope == scope else None
+
+    def enter(self, index: int, now_ms: int) -> None:
+        """Call this before each command while there are notes."""
+        if index != self._index:
+            self._index = index
+            self.shards = {shard: one for shard, one in self.shards.items() if now_ms - one.renewed_ms < NOTES_MS}
+            for notes in self.shards.values():
+                notes.max_bytes = NOTES_BYTES // len(self.shards)
+                notes.enter(index)

@@ -1,0 +1,32 @@
+"""How the commands show a running change of the configuration, from the controllers' status."""
+
+from __future__ import annotations
+
+from typing import Any
+
+BAR_WIDTH = 20
+
+
+def shard_lines(status: dict[str, Any]) -> list[str]:
+    """For each shard that moves: its phase, its bytes, and the step that it waits for. Before 0.7.0 there are only steps."""
+    parts: dict[int, list[str]] = {}
+    for shard, phase, copied, size, *_ in status.get("copies", ()):
+        parts[shard] = [f"{phase}, {_megabytes(copied, size)} copied"]
+    for shard, step, gid, age in status["steps"]:
+        parts.setdefault(shard, []).append(f"{step} at group {gid} for {age:.1f} s")
+    return [f"  shard {shard}: {'; '.join(texts)}" for shard, texts in sorted(parts.items())]
+
+
+def progress_bar(status: dict[str, Any]) -> str:
+    """One line for all shards whose move has begun; empty if there is none."""
+    copies, (moved, moved_bytes) = status.get("copies", ()), status.get("moved", (0, 0))
+    copied, size = (moved_bytes + sum(row[column] for row in copies) for column in (2, 3))
+    if not size:
+        return ""
+    phases = [row[1] for row in copies] + ["moved"] * moved
+    counts = ", ".join(f"{phases.count(phase)} {phase}" for phase in sorted(set(phases)))
+    return f"[{'#' * (BAR_WIDTH * copied // size):<{BAR_WIDTH}}] {_megabytes(copied, size)}, shards: {counts}"
+
+
+def _megabytes(part: int, whole: int) -> str:
+    return f"{part / 1e6:,.1f} of {whole / 1e6:,.1f} MB"
