@@ -510,6 +510,8 @@ class Controller(Records):
             # Not beside shards that move: a frozen one would wait for these probes.
             await self._for_each(moves, mover.probe)
             stored.expect_installs(move.shard for move in moves)
+        elif len(moves) > MOVES_AT_ONCE:
+            moves = await sizes.frozen_first(moves)
         stay = await self._for_each(moves, mover.move)
         if any(change.config.shards[shard] == NOBODY for shard in stay):
             stay |= {move.shard for move in moves if move.target is None}
@@ -566,9 +568,11 @@ class Controller(Records):
         room = trio.CapacityLimiter(_at_once(moves))
         ended: list[ChangeOver | ChangeOutdated | UnexpectedReply | KvError] = []
         stay: set[int] = set()
+        in_order = iter(moves)
 
-        async def one(move: Move, scope: trio.CancelScope) -> None:
+        async def one(scope: trio.CancelScope) -> None:
             async with room:
+                move = next(in_order)  # tasks get their turns in any order
                 try:
                     if await do(move) is False:
                         stay.add(move.shard)
@@ -578,8 +582,8 @@ class Controller(Records):
 
         self._trouble = ""
         async with trio.open_nursery() as nursery:
-            for move in moves:
-                nursery.start_soon(one, move, nursery.cancel_scope)
+            for _ in moves:
+                nursery.start_soon(one, nursery.cancel_scope)
         self._steps.clear()
         for error in ended:
             if isinstance(error, UnexpectedReply):

@@ -6,8 +6,8 @@ Shards that are copied together share the speed of their groups, so each stays f
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import trio
 
@@ -24,16 +24,21 @@ class FreezeLimit:
         self._bytes: Counter[int] = Counter()
         self._released = trio.lowlevel.ParkingLot()
 
-    @asynccontextmanager
-    async def reserve(self, gids: Sequence[int], size: int, *, at_once: bool = False) -> AsyncIterator[bool]:
-        """Wait until all these groups have room for `size` bytes, unless `at_once`. Yields whether it had to wait."""
-        waited = False
-        while not at_once and any(self._bytes[gid] and self._bytes[gid] + size > FROZEN_BYTES for gid in gids):
-            waited = True
+    def has_room(self, gids: Sequence[int], size: int) -> bool:
+        """Whether all these groups may freeze `size` more bytes."""
+        return not any(self._bytes[gid] and self._bytes[gid] + size > FROZEN_BYTES for gid in gids)
+
+    async def wait_for_room(self, gids: Sequence[int], size: int) -> None:
+        """Until `has_room`. Call `reserve` before the next checkpoint."""
+        while not self.has_room(gids, size):
             await self._released.park()
+
+    @contextmanager
+    def reserve(self, gids: Sequence[int], size: int) -> Iterator[None]:
+        """Count `size` bytes as frozen in these groups."""
         self._bytes.update(dict.fromkeys(gids, size))
         try:
-            yield waited
+            yield
         finally:
             self._bytes.subtract(dict.fromkeys(gids, size))
             self._released.unpark_all()

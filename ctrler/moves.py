@@ -118,6 +118,8 @@ NO_SPACE_S = 0.2
 
 NOTE_EVERY_S = 3.0
 """How often NOTE is repeated during a live copy. So a peer that has restarted takes notes again, and can take over."""
+URGENT_PAGES = 4
+"""How many pages a shard may take to catch up just before its freeze. Other shards wait meanwhile."""
 LAST_PAGE_BYTES = FROZEN_BYTES // 4
 """What a shard counts for in the `FreezeLimit` when its live copy has caught up."""
 
@@ -279,6 +281,7 @@ class Mover:
         self._fell_back = fell_back
         self._page_bytes = page_bytes
         self._status_of = status_of
+        self._can_be_live = status_of is not None and level >= features.LIVE_MOVES
         self._limit = FreezeLimit()
         self._level = level
         self.change = change
@@ -351,7 +354,7 @@ class Mover:
         progress.size = FROZEN_BYTES if status is None else status.size
         frozen = status is not None and status.state == "frozen"
         small = status is not None and fits_a_page(status.rows, status.size, self._page_bytes)
-        live = self._level >= features.LIVE_MOVES and not frozen and not small
+        live = self._can_be_live and not frozen and not small
         while True:
             if live:
                 position = await self._copy_live(source, target, shard, position)
@@ -359,10 +362,18 @@ class Mover:
                 return
             self._report_step(None, shard)
             size = min(progress.size, LAST_PAGE_BYTES) if progress.caught_up else progress.size
-            at_once = frozen or is_frozen_position(position)
-            async with self._limit.reserve((source.gid, target.gid), size, at_once=at_once) as waited:
+            gids = source.gid, target.gid
+            waited = not (frozen or is_frozen_position(position) or self._limit.has_room(gids, size))
+            if waited:
+                with trio.move_on_after(NOTE_EVERY_S if progress.caught_up else float("inf")) as waiting:
+                    await self._limit.wait_for_room(gids, size)
+                if waiting.cancelled_caught:  # catch up in between, or the source's notes would overflow
+                    progress.sent = min(progress.sent, progress.planned)
+                    continue
+            with self._limit.reserve(gids, size):
                 if progress.caught_up and is_live_position(position):  # once more, while other shards give way
-                    position = await self._copy_live(source, target, shard, position, urgent=True)
+                    progress.caught_up = False
+                    position = await self._copy_pages(source, target, shard, position, urgent=True)
                     if not progress.caught_up:
                         continue
                 elif waited:  # the target may have gone down meanwhile
@@ -372,14 +383,12 @@ class Mover:
                 return
 
     async def _copy_live(
-        self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes | None, *, urgent: bool = False
+        self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes | None
     ) -> bytes | None:
         """Copy a shard that is served, until the copy has caught up or gives up. Returns as `_copy_pages`."""
         progress = self.progress[shard]
         progress.caught_up = False
         while not (position is None or is_frozen_position(position) or progress.caught_up or progress.fallback):
-            if urgent and not position:
-                break  # the whole copy starts again, and must not hold up other shards
             if trio.current_time() >= progress.note_at:
                 rows, progress.size = await self._note(source, shard)
                 progress.note_at = trio.current_time() + NOTE_EVERY_S
@@ -387,7 +396,7 @@ class Mover:
                     break
                 progress.phase = progress.phase if progress.sent else Phase.COPYING
                 progress.planned = progress.planned or max(page_bytes_of(rows, progress.size), self._page_bytes)
-            position = await self._copy_pages(source, target, shard, position, urgent=urgent)
+            position = await self._copy_pages(source, target, shard, position)
         return position
 
     def _fall_back(self, shard: int, why: str) -> None:
@@ -403,8 +412,7 @@ class Mover:
         summary = await self._freeze(move.source, shard, move.target.gid, move.target.addresses)
         assert summary is not None, "a source refuses a freeze only if there is no target"
         progress = self.progress[shard]
-        could_be_live = self._status_of is not None and self._level >= features.LIVE_MOVES
-        if could_be_live and not position and summary.size > FROZEN_BYTES:
+        if self._can_be_live and not position and summary.size > FROZEN_BYTES:
             self._fall_back(shard, "it was frozen before its copy began")
         progress.phase, progress.size = Phase.FROZEN, summary.size
         if summary.time_ms:
@@ -632,7 +640,8 @@ class Mover:
         self, source: ShardGroup, target: ShardGroup, shard: int, position: bytes, *, urgent: bool = False
     ) -> bytes | None:
         """Copy pages after `position`, at least one. The next page is read while one is written. Returns the position where
-        the copy continues, or None if the target serves the shard already. An `urgent` copy is not throttled."""
+        the copy continues, or None if the target serves the shard already. An `urgent` copy is short, and not
+        throttled."""
         pages, taken = trio.open_memory_channel[tuple[ShardPage, float]](0)
         progress = self.progress[shard]
         served = progress.phase is not Phase.FROZEN
@@ -641,8 +650,8 @@ class Mover:
 
         async def read() -> None:
             async with pages:
-                after, more = position, True
-                while more:
+                after, more, left = position, True, URGENT_PAGES if urgent else float("inf")
+                while more and (left := left - 1) >= 0:
                     began = trio.current_time()
                     read_page = self._read_live if served or is_live_position(after) else self._read
                     page = await read_page(source, shard, after)
@@ -719,6 +728,8 @@ class Mover:
             if page is _START_AGAIN:
                 progress.start_again()
             else:
+                if page.more and not page.entries:  # it was full, perhaps of short patches for large rows
+                    size = max(size, self._page.size_bytes // 2)
                 progress.took(size, has_rows=bool(page.entries), more=page.more)
             self._fall_back(shard, progress.why_give_up())
         return reached
@@ -756,8 +767,8 @@ class Mover:
             case Code.RESUME:
                 return self._read_as(position_of, reply, target, shard, "install")
             case Code.REFUSED:
-                if self.progress[shard].sent:
-                    self._fall_back(shard, "its live copy differs from the source")
+                if self._can_be_live:
+                    self._fall_back(shard, "its first copy differs from the source")
                 self.progress[shard].copied = 0
                 await self._pause_copying(target, shard, reason_of(reply))
                 return await self._probe(target, shard)  # start a new copy

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
 from math import inf
 
 import trio
 
 from shardkv.codes import Code
 from shardkv.ctrler.first_change import held_shards
-from shardkv.ctrler.moves import ANSWER_MAX_S, ANSWER_S, ShardGroup, StoredChange
-from shardkv.errors import Unavailable
+from shardkv.ctrler.moves import ANSWER_MAX_S, ANSWER_S, ChangeOutdated, ChangeOver, Move, ShardGroup, StoredChange
+from shardkv.errors import KvError, Unavailable
 from shardkv.protocol import Method
 from shardkv.raftlog.codec import CodecError
 from shardkv.replies import ShardStatus, statuses_of
@@ -37,6 +39,24 @@ class ShardSizes:
                 self._known[group.gid] = {row.shard: row for row in rows if row.state in ("serving", "frozen")}
                 self._until[group.gid] = trio.current_time() + FRESH_S
         return self._known[group.gid].get(shard)
+
+    async def frozen_first(self, moves: Sequence[Move]) -> list[Move]:
+        """The moves, beginning with the shards that an earlier controller has frozen: their clients wait. Of those, the last
+        ones come first, since the others are probably installed. This does not wait for an unreachable source."""
+
+        async def ask(source: ShardGroup) -> None:
+            with suppress(KvError, ChangeOver, ChangeOutdated):  # its moves will meet the same
+                await self.status_of(source, 0)
+
+        def place(move: Move) -> int:
+            status = None if move.source is None else self._known.get(move.source.gid, {}).get(move.shard)
+            return -1 - move.shard if status is not None and status.state == "frozen" else move.shard
+
+        with trio.move_on_after(2 * ANSWER_S):
+            async with trio.open_nursery() as nursery:
+                for source in {move.source.gid: move.source for move in moves if move.source is not None}.values():
+                    nursery.start_soon(ask, source)
+        return sorted(moves, key=place)
 
     async def _ask(self, group: ShardGroup) -> list[ShardStatus]:
         patience_s = ANSWER_S

@@ -81,7 +81,7 @@ def live_reply(
             patches = _Patches(b"", mark, False)
         else:
             page = Page(b"", b"")
-    position = page.last or position
+    position, notes.sent = page.last or position, patches.mark
     if is_final and frozen_end is not None:
         reached, more = min(position, frozen_end), position < frozen_end  # the last copied keys may be gone
     else:

@@ -32,6 +32,8 @@ class ShardNotes:
     def __init__(self, scope: bytes, index: int) -> None:
         self.scope = scope
         self.since = self.until = _end_of(index)
+        self.sent = 0
+        """The mark of the last page that this peer has sent. It only serves to estimate the target's work."""
         self.renewed_ms = 0
         self.max_bytes = NOTES_BYTES
         self._mark = _end_of(index - 1)
@@ -49,7 +51,9 @@ class ShardNotes:
         known = self._keys.pop(key, None)
         if known is None:
             self._bytes += len(key) + _NOTE_BYTES
-        self._keys[key] = self._mark, old_bytes if known is None else max(old_bytes, known[1])
+        elif known[0] > self.sent:
+            old_bytes = max(old_bytes, known[1])
+        self._keys[key] = self._mark, old_bytes
         while self._bytes > self.max_bytes:
             oldest, (mark, _) = self._keys.popitem(last=False)
             self._bytes -= len(oldest) + _NOTE_BYTES
@@ -57,7 +61,7 @@ class ShardNotes:
 
     def after(self, mark: int, last_key: bytes) -> list[tuple[bytes, int, int]]:
         """The keys up to `last_key` that have changed after `mark`, the oldest change first. Each comes with its mark, and
-        the size of its largest earlier row."""
+        the size of the largest row that the target may have for it."""
         found = []
         for key, (changed, old_bytes) in reversed(self._keys.items()):
             if changed <= mark:

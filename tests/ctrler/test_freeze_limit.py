@@ -1,11 +1,11 @@
 """A change freezes only a limited number of bytes at a time, and always at least one shard."""
 
 import pytest
-import trio
 
 from shardkv.config import shard_of
 from shardkv.ctrler import freeze_limit
 from shardkv.ctrler.moves import Mover
+from shardkv.protocol import Freeze, encode_command
 from shardkv.raftlog import features
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
@@ -43,11 +43,29 @@ def test_large_shards_are_frozen_one_after_the_other(monkeypatch, shard_bytes, a
     assert (len(counts), max(counts)) == (4, at_once)
 
 
-async def test_other_groups_and_a_shard_that_is_frozen_already_do_not_wait(autojump_clock):
+def test_only_the_groups_of_a_frozen_shard_wait():
     limit, large = freeze_limit.FreezeLimit(), 2 * freeze_limit.FROZEN_BYTES
-    async with limit.reserve((1, 2), large), limit.reserve((3, 4), large), limit.reserve((1, 2), 1, at_once=True):
-        with pytest.raises(trio.TooSlowError), trio.fail_after(1):
-            async with limit.reserve((5, 2), 1):
-                pass
-    async with limit.reserve((5, 2), large) as waited:
-        assert not waited
+    with limit.reserve((1, 2), large):
+        assert limit.has_room((3, 4), large) and not limit.has_room((5, 2), 1)
+    assert limit.has_room((5, 2), large)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_shard_that_is_frozen_already_moves_first(monkeypatch, seed):
+    monkeypatch.setattr("shardkv.ctrler.controller.MOVES_AT_ONCE", 1)
+    begun, move = [], Mover.move
+    monkeypatch.setattr(Mover, "move", lambda self, one: (begun.append(one.shard), move(self, one))[1])
+
+    async def body(world):
+        cluster = SimCluster(world, controllers=1, replicas=1, shards=SHARDS)
+        controller = cluster._controller().controller
+        await cluster._set_up(controller)
+        addresses = cluster.start_group(2)._addresses
+        shard = (await controller.current())[0].join({2: ["b"]}).shards_of(2)[2]
+        source = await controller.directory.group(1)
+        await source.command(encode_command(Freeze(shard, 2, 2, tuple(addresses))), deadline_s=10)
+        begun.clear()
+        await controller.join({2: addresses})
+        assert begun[0] == shard and len(begun) == 4
+
+    simulate(body, seed=seed)

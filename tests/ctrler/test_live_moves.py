@@ -205,6 +205,28 @@ def test_a_move_ends_although_the_writers_are_faster(writes):
         assert scene.frozen_pages <= 5, "the rows that nobody writes were copied before"
 
 
+def test_a_move_ends_soon_although_its_patches_are_only_deletes_of_large_rows():
+    async def put_and_delete(scene, number):
+        for key in (b"!a", b"!b", b"!c"):
+            await scene.kv.put(key, bytes(900))
+            await scene.kv.delete(key)
+
+    scene = moved(put_and_delete, keys=30)
+    assert scene.fallbacks == 1 and scene.steps.count("copy") < 40
+
+
+def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
+    full = [True]
+    monkeypatch.setattr(moves.FreezeLimit, "has_room", lambda *args: not full)
+
+    async def make_room(scene, number):
+        if number == 25:
+            full.clear()
+
+    scene = moved(make_room, keys=30)
+    assert (scene.restarts, scene.fallbacks, scene.frozen_pages) == (0, 0, 1) and scene.steps.count("note") > 10
+
+
 def test_a_damaged_live_copy_is_not_served():
     async def damage(scene, number):
         scene.ledger.wrong_pages = number in (3, 4)

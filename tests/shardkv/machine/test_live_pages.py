@@ -165,6 +165,16 @@ def test_deletes_count_with_the_size_of_the_rows_that_the_target_must_read():
     assert len(decode_entries(copy.page(3500).patches)) == 3
 
 
+def test_a_key_that_was_large_counts_as_small_once_it_is_patched():
+    keys = [b"%d" % n for n in range(4)]
+    copy, counts = Copy(dict.fromkeys(keys, bytes(1000))), []
+    copy.page()
+    for pages in (4, 1):
+        copy.do(*(Put(key, b"") for key in keys))
+        counts += [len(decode_entries(copy.page(1500).patches)) for _ in range(pages)]
+    assert counts == [1, 1, 1, 1, 4]
+
+
 def test_the_largest_rows_and_patches_take_turns_and_fit_into_a_command():
     keys = [bytes([n]) * MAX_KEY_BYTES for n in range(4)]
     copy = Copy(dict.fromkeys(keys, bytes(MAX_VALUE_BYTES)))
