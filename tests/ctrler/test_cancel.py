@@ -22,7 +22,7 @@ REQUEST = b"join-2"
 @pytest.mark.slow
 def test_the_target_dies_before_an_install_and_all_shards_go_back(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "copy", cluster.group(2).crash)
+        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=True)
         told: list[str] = []
         async with trio.open_nursery() as nursery:
             nursery.start_soon(outcome_of, controller.join({2: cluster._servers(2)}, REQUEST), told)
@@ -53,7 +53,7 @@ def test_shards_that_wait_for_a_dead_group_are_served_again_without_an_operator(
     """Also if the controller that froze them has died. A change that has taken no shard out of service waits on."""
 
     async def body(cluster: SimCluster, controller: Controller) -> None:
-        stops_at(monkeypatch, "copy", cluster.group(2).crash)
+        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=True)
         with trio.move_on_after(5.0):
             await controller.join({2: cluster._servers(2)})
         later = cluster._controller().controller
@@ -85,7 +85,7 @@ def test_a_change_waits_until_its_source_has_heard_of_an_earlier_cancel(monkeypa
             return await command(self, data, deadline_s=deadline_s, attempt_s=attempt_s)
 
         monkeypatch.setattr(GroupCaller, "command", without_keep)
-        stops_at(monkeypatch, "copy", cluster.group(2).crash)
+        stops_at(monkeypatch, "freeze", cluster.group(2).crash, after=True)
         with pytest.raises(Refused):
             await controller.join({2: cluster._servers(2)})
         cluster.group(2).start()
@@ -120,7 +120,7 @@ def test_shards_are_served_again_if_the_disks_of_the_group_that_was_to_get_them_
             for peer in cluster.group(2).peers.values():
                 peer.node.no_space = True
 
-        stops_at(monkeypatch, "copy", fill)
+        stops_at(monkeypatch, "freeze", fill, after=True)
         with pytest.raises(Refused, match="change 2 was cancelled"), trio.fail_after(SILENCE_S + 15.0):
             await controller.join({2: cluster._servers(2)})
         await serves_all(cluster)

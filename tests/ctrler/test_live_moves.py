@@ -1,5 +1,6 @@
 """Shards move while they are served, in simulated clusters."""
 
+from io import BytesIO
 from random import Random
 
 import pytest
@@ -12,6 +13,8 @@ from shardkv.ctrler.shard_sizes import ShardSizes
 from shardkv.errors import Refused
 from shardkv.protocol import LiveChunk
 from shardkv.raftlog.limits import NodeLimits
+from shardkv.tools.backup.file import Header
+from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
@@ -225,6 +228,16 @@ def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
 
     scene = moved(make_room, keys=30)
     assert (scene.restarts, scene.fallbacks, scene.frozen_pages) == (0, 0, 1) and scene.steps.count("note") > 10
+
+
+def test_a_backup_does_not_wait_for_a_live_copy():
+    stream = BytesIO()
+
+    async def back_up(scene, number):
+        if number == 3:
+            await ClusterBackup(scene.kv._router, lambda: 0).write(stream, Header(b"id", 1, 1, 0))
+
+    assert moved(back_up).fallbacks == 0 and stream.getvalue().count(RIGHT_VALUE) == 100
 
 
 def test_a_damaged_live_copy_is_not_served():

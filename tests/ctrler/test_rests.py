@@ -45,6 +45,12 @@ async def move(cluster):
     await cluster._controller().controller.move(0, 2)
 
 
+async def move_frozen(cluster):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("shardkv.ctrler.moves.fits_a_page", lambda *args: True)
+        await move(cluster)
+
+
 async def back_up(cluster):
     backup = ClusterBackup(cluster.client()._router, lambda: 0, page_bytes=2 * REST_BYTES)
     await backup.write(BytesIO(), Header(b"id", 3, 1, 0))
@@ -57,11 +63,21 @@ async def back_up(cluster):
     [
         (move, 1, 0.01, True),
         (move, 2, 0.01, True),
-        (move, 0, 0.01, False),
+        (move_frozen, 0, 0.01, False),
+        (move_frozen, 1, 0.01, True),
+        (move, 0, 0.01, True),
         (move, 1, 1, False),
         (back_up, 1, 0.01, True),
     ],
-    ids=["at the source", "at the target", "at the frozen shard", "few calls", "a backup"],
+    ids=[
+        "at the source",
+        "at the target",
+        "at the frozen shard",
+        "beside it",
+        "at the live shard",
+        "few calls",
+        "a backup",
+    ],
 )
 def test_only_clients_that_are_served_make_a_transfer_rest(monkeypatch, operation, step, shard, think_s, rests):
     rested, after = [], Rest.after

@@ -18,7 +18,18 @@ from shardkv.ctrler.config_store import (
     pack_past,
 )
 from shardkv.machine.kv_machine import Control, KvMachine, kvsrv_tables
-from shardkv.protocol import DeleteShard, Freeze, Install, InstallChunk, Keep, Put, Revoke, encode_command
+from shardkv.protocol import (
+    DeleteShard,
+    Freeze,
+    Install,
+    InstallChunk,
+    Keep,
+    LiveChunk,
+    Note,
+    Put,
+    Revoke,
+    encode_command,
+)
 from shardkv.raftlog.machine import AppliedAt, plain
 from shardkv.raftlog.sessions import apply_operation
 from shardkv.raftlog.types import Entry, LogId
@@ -159,11 +170,25 @@ def test_every_command_of_a_hand_over_is_one_of_those_that_are_looked_for() -> N
         DeleteShard(70, 2),
         Keep(70, 2),
         Revoke(70, 2),
+        Note(70, 2),
+        LiveChunk(70, 2, b"", b"", b"", b""),
     )
     commands += tuple(command._replace(level=1) for command in commands[:3])
     assert set(map(type, commands)) == set(get_args(Control))
     steps = [move.step for one in commands for move in events_of(entry_of(2, 2, one))]
-    assert steps == ["freeze", "probe", "install", "delete", "keep", "revoke", "freeze", "probe", "install"]
+    assert steps == [
+        "freeze",
+        "probe",
+        "install",
+        "delete",
+        "keep",
+        "revoke",
+        "note",
+        "chunk",
+        "freeze",
+        "probe",
+        "install",
+    ]
 
 
 def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_logs(tmp_path: Path) -> None:

@@ -9,11 +9,12 @@ from typing import Any
 
 from shardkv import protocol as p
 from shardkv.ctrler.config_store import pack_grants
+from shardkv.machine.versioned import encode_row
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.machine import encode_operations, plain
 from shardkv.raftlog.net.access import Role, token_id
 from shardkv.raftlog.types import Entry
-from shardkv.shard_copy import summary_without_source
+from shardkv.shard_copy import encode_entries, live_position, summary_without_source
 from shardkv.tools.inspect.read.directory import open_peer
 from shardkv.tools.inspect.read.state import moment
 from shardkv.tools.inspect.write.export import export_peer
@@ -135,6 +136,18 @@ def test_a_key_that_expires_in_a_move_expires_once(tmp_path: Path) -> None:
     target = Made(0, log(*after), 4, gid=2).write(tmp_path)
     found = [" ".join(row["command"] for row in told(place, "k", "--shards", 1)[0]) for place in (tmp_path, target)]
     assert found == ["install transact expire freeze installchunk install", "installchunk install expire"]
+
+
+def test_a_key_is_followed_through_the_patches_of_a_live_copy(tmp_path: Path) -> None:
+    first, second, gone = (encode_entries([(b"\0k", row)]) for row in (encode_row(1, b"x"), encode_row(2, b"y"), b""))
+    one, two = (live_position(b"\0k", mark) for mark in (1, 2))
+    pages = [(b"", one, b"", first), (one, two, second, b""), (two, b"\0k", gone, b"")]
+    target = Made(0, log(*(p.LiveChunk(0, 2, *page) for page in pages)), 5, gid=2).write(tmp_path)
+    assert [(row["text"], row["outcome"]["version_after"]) for row in told(target, "k", "--shards", 1)[0]] == [
+        ("copy shard 0 live: 1 key and 0 records of sessions (change 2)", 1),
+        ("copy shard 0 live: 1 key changed and 0 deleted meanwhile (change 2)", 2),
+        ("copy shard 0 live: 0 keys changed and 1 deleted meanwhile, up to the freeze (change 2)", 0),
+    ]
 
 
 def test_a_text_and_the_binary_key_that_is_shown_like_it_are_not_mixed_up(tmp_path: Path) -> None:
