@@ -72,6 +72,8 @@ class Ledger:
         """(shard, change, the positions before and after) of each page of a live copy -> whether it had patches."""
         self.moved: set[tuple[int, int]] = set()
         """(shard, change) of the shards that were installed with keys."""
+        self.other_moves: list[str] = []
+        """The `move_marks` of phases that have a ledger of their own."""
         self.replicas = 0
         self._first: dict[int, tuple[int, int]] = {}
         """For each group, the highest log index that one of its peers has applied, and which peer was the first."""
@@ -116,7 +118,7 @@ class Ledger:
         kinds = dict.fromkeys(self.moved, "move: frozen")
         for (shard, num, _, _), patched in sorted(self.live_chunks.items(), key=lambda item: item[1]):
             kinds[shard, num] = "move: live, with patches" if patched else "move: live"
-        return Counter(kinds.values())
+        return Counter([*kinds.values(), *self.other_moves])
 
     def applied(self, gid: int, at: LogId, replica: int, served: Callable[[], set[int]]) -> None:
         """A peer has applied a command that may change the owner of a shard. `served` returns the shards that the

@@ -150,7 +150,7 @@ def _everyday(calm: Calm) -> Steps:
 def _live_move(calm: Calm) -> Steps:
     world, rng = calm.nemesis.world, calm.nemesis.world.rng("live move")
     if rng.random() < live_move.SHARE:
-        phase = live_move.LiveMove(world, rng, calm.nemesis.mark, strict=calm.ledger.strict)
+        phase = live_move.LiveMove(world, rng, calm.ledger.other_moves.append, strict=calm.ledger.strict)
         yield "a shard has moved while it was written", partial(_alone, world, phase.run)
 
 
