@@ -68,6 +68,8 @@ COMMANDS: dict[Tag, list[Any]] = {
     Tag.DELETE_SHARD: [0, 2],
     Tag.KEEP: [0, 2],
     Tag.REVOKE: [0, 2],
+    Tag.NOTE: [0, 2, LEVEL],
+    Tag.LIVE_CHUNK: [0, 3, b"", b"\2" + bytes(12), b"", b"", LEVEL],
     Tag.RAISE_FLOOR: [5, 0],
     Tag.IN_EPOCH: [bytes(7) + b"\1", [int(Tag.LIST_SHARDS)]],
     Tag.LIST_SHARDS: [],
