@@ -188,6 +188,7 @@ async def test_killed_at_every_place_in_every_role(tmp_path: Path, monkeypatch: 
             "job.",
             "write.",
             "move.keep",
+            "move.note",
             "move.withdraw",
             "form.",
             "snapshot.drop",
@@ -299,6 +300,24 @@ async def test_a_controller_killed_while_it_cancels_a_change(tmp_path: Path, mon
                 await trio.sleep(0.05)
         assert list(config.groups) == [1]
         await it.check()
+
+
+@pytest.mark.slow
+async def test_a_controller_killed_during_a_live_move(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Until the freeze, the shards are served while no controller runs."""
+    name, layout = "server-0-0", Layout(ctrl_peers=1, groups=2, replicas=1, shards=2, join=False)
+    async with bench(tmp_path / "c", layout, monkeypatch) as it:
+        it.acknowledged = {f"k{number}": bytes(100_000) for number in range(40)}
+        await it.kv.put_many(it.acknowledged, check=True, deadline_s=30)
+        await it.kill_at(name, "move.note.begin", it.changes)
+        for point in ("move.note.done", "move.copy.done", "move.freeze.begin"):
+            await it.strike_start(name, point)
+            it.acknowledged = dict.fromkeys(it.acknowledged, point.encode().ljust(100_000))
+            await it.kv.put_many(it.acknowledged, check=True, deadline_s=30)
+        await it.strike_start(name, "move.freeze.done")
+        await it.cluster.start(name)
+        await it.check()
+        assert (await it.ctl.status(deadline_s=30))["fallbacks"] == 0
 
 
 async def killed_in_the_last_moment(it: Bench, gid: int) -> None:
