@@ -226,6 +226,8 @@ class Names:
         self.pending: dict[int, tuple[Change, ...]] = {}
         """The calls that are not durable, by their numbers."""
         self.count = 0
+        self.unsynced_targets: set[Directory] = set()
+        """Directories with a new name that is durable only because the source of its rename was synced."""
         self._forgotten: set[Directory] = set()
         self._replaced: deque[tuple[int, int]] = deque()
         """Calls that took a name from a file, each with its number of pages."""
@@ -262,11 +264,14 @@ class Names:
         calls = list(directory.pending)
         if name is None:
             self._forgotten.discard(directory)
+            self.unsynced_targets.update(self.pending[call][-1].directory for call in calls)
+            self.unsynced_targets.discard(directory)
         self._store(calls if name is None else [call for call in calls if self._is_about(call, directory, name)])
 
     def sync_all(self) -> None:
         """All names are durable."""
         self._store(list(self.pending))
+        self.unsynced_targets.clear()
         self._forgotten.clear()
 
     def is_synced(self, directory: Directory, name: str) -> bool:

@@ -216,6 +216,7 @@ class Host:
         if life is None:
             raise HostCrashed(f"{self.name} is down")
         self._watch(partial(program, *args))
+        changes, syncs = self._moments.changes, self._moments.syncs
         self._in_context(life.start_soon, to_its_end)
         self._runs[over] = None
         try:
@@ -228,7 +229,10 @@ class Host:
         if result is None:  # the world ends
             await trio.sleep_forever()
         assert result is not None
-        return result.unwrap()
+        value = result.unwrap()
+        if self._moments.changes > changes and self._moments.syncs == syncs and HOST.get(None) is not self:
+            self._moments.returns_without_a_sync()
+        return value
 
     def _in_context(self, act: Callable[..., None], *args: Any) -> None:
         """Start a task that belongs to this host, whoever calls."""

@@ -40,6 +40,7 @@ CHANCES = (0.3, 0.15, 0.05)
 WEIGHTS = {"open": 0.5, "fsync": 2.0, "fdatasync": 2.0}
 """There is most to lose just before a sync is done."""
 AFTER_A_SEND = "after a send"
+AFTER_A_RUN = " after `host.run` has returned without any sync"
 
 
 class _Trap(NamedTuple):
@@ -64,6 +65,8 @@ class Moments:
         self.callbacks = 0
         """How many functions run that SQLite has called."""
         self.has_sent = False
+        self.changes = self.syncs = 0
+        """How many calls have changed its disk, and how many have synced it."""
         self.slow: bool | None = None
         self.busy_until_s = 0.0
         """Before this time its tasks get no turn."""
@@ -131,6 +134,7 @@ class Moments:
         """A program is about to change its disk. Raises `HostDown` if it ends here, as the next three do."""
         self.point(what)
         self._changed = True
+        self.changes += 1
         self.reach(what, weight)
 
     def sending(self) -> None:
@@ -171,9 +175,20 @@ class Moments:
         self._uncut, where = None, f" after its file call{f' at {line}' if line else ''}"
         assert host._disk is not None
         if host._root is not None and (host._programs or not host._disk.is_synced()) and play.reach(host, where):
-            with suppress(HostDown):
-                task.context.copy().run(self.cut, where)
-            playing.dying = False
+            self._cut_from_outside(task, where)
+
+    def returns_without_a_sync(self) -> None:
+        """`host.run` still returns after a cut here. That replaces a last power cut that the test has left out."""
+        host, play = self._host, self._sweep()
+        if play is None or play.struck or play.owns_last_cut or host._disk is None or host._root is None:
+            return
+        if not host._disk.is_synced() and play.reach(host, AFTER_A_RUN):
+            self._cut_from_outside(host._root, AFTER_A_RUN)
+
+    def _cut_from_outside(self, task: trio.lowlevel.Task, where: str) -> None:
+        with suppress(HostDown):
+            task.context.copy().run(self.cut, where)
+        playing.dying = False
 
     def before_a_crash(self) -> None:
         """The test cuts the power. That is a point, too, if something is not synced."""
@@ -234,6 +249,7 @@ class Moments:
 
     def synced(self) -> None:
         """A program has synced. That takes time."""
+        self.syncs += 1
         if self._clock.now <= self._sent_s + SYNC_S[0]:
             self._hold_ups = HOLD_UPS
         seconds = self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)

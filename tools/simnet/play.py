@@ -16,7 +16,7 @@ from shardkv.tools.simnet.call_log import CallLog
 from shardkv.tools.simnet.current import HOST
 from shardkv.tools.simnet.disk import LOSSES
 from shardkv.tools.simnet.disk_states import DiskState, DiskStates
-from shardkv.tools.simnet.moments import AFTER_A_SEND
+from shardkv.tools.simnet.moments import AFTER_A_RUN, AFTER_A_SEND
 from shardkv.tools.simnet.wrong_folder import RelativePaths
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from shardkv.tools.simnet.world import World
 
 OTHER_CUTS = "all combinations with the test's own power cuts"
+ONE_SIDED = "the loss of a rename between two folders of which only the source was synced (sync the target, too)"
 MOST_COPIES = 3
 
 
@@ -132,6 +133,8 @@ class Play(trio.abc.Instrument):
         world, stage = host._world, len(self.struck)
         self.found.append(point := Point(host.name, where, world.now(), world._trace.hexdigest()))
         number = len(self.found)
+        if not where.startswith((" in fsync", " in fdatasync", " in sync", " after its file call")):
+            self._check_renames(host)
         if stage < len(self.expected) and point != (first := self.expected[stage][number - 1]):
             self._difference = f"At point {number} it was\n  first:  {first}\n  now:    {point}"
         elif stage < len(self.cuts) and number == self.cuts[stage].number:
@@ -143,11 +146,22 @@ class Play(trio.abc.Instrument):
             self._recovered = True
         return False
 
+    def _check_renames(self, host: Host) -> None:
+        """The program goes on, and may rely on its renames."""
+        if not self.cuts and host._disk is not None and host._disk.has_one_sided_rename:
+            self.gaps.add(ONE_SIDED)
+
+    def numbers(self) -> list[int]:
+        """The points to try. A cut after `host.run` raises nothing, so it is only fair if the host does no more work."""
+        last = {point.host: point for point in self.found}
+        return [at for at, one in enumerate(self.found, 1) if one.where != AFTER_A_RUN or one is last[one.host]]
+
     def lose_files(self, host: Host, disk: Folder) -> list[str]:
         """A host that it sweeps has lost power, at a cut or by the test's own doing. Returns what has changed, for people."""
         cut, self._due = self._due, None
         state, where, log = None, host._moments.where, disk.log or CallLog()
         loss = self._loss_of(host)
+        self._check_renames(host)
         if cut is not None:
             state, where, self.loses_later = self._state_of(cut, host, disk), self.struck[-1].where, False
         elif not disk.is_synced():
@@ -193,8 +207,10 @@ class Play(trio.abc.Instrument):
     def end(self, world: World) -> None:
         """The test has ended."""
         self.folder = str(world._folder)
+        last = {point.host: point.where for point in self.found}
         for host in filter(self.watches, () if self.cuts else world.net.hosts.values()):
-            if host._disk is not None and not host._disk.is_synced():
+            self._check_renames(host)
+            if host._disk is not None and not host._disk.is_synced() and last.get(host.name) != AFTER_A_RUN:
                 self.gaps.add(
                     f"whether the last changes of {host.name} are durable (they are not synced when the test ends: "
                     "add `host.crash()` before its checks)"

@@ -97,7 +97,7 @@ class _Stage:
     waiting: deque[_Point] = field(default_factory=deque)
 
     def add(self, plays: Sequence[Play], most: int | None) -> None:
-        points = [(play, number) for play in plays for number in range(1, len(play.found) + 1)]
+        points = [(play, number) for play in plays for number in play.numbers()]
         self.found += len(points)
         if most is not None and len(points) > (room := most - len(self.chosen)):
             points = _sample(points, room)

@@ -157,7 +157,7 @@ def test_a_sweep_tries_the_states_of_a_brute_force_model_and_of_powercut(seed) -
     summary = check_crashes(
         program, setup=lambda: prepare(Path()), check=lambda: tried[len(done)].add(files_in(Path()))
     )
-    assert ", all " in summary
+    assert ("only the source was synced" if seed == 14 else ", all ") in summary  # that program has such a rename
     for count, (found, (of_the_model, of_powercut)) in enumerate(zip(tried, expected, strict=True)):
         assert found == of_the_model, calls[:count]
         assert found >= of_powercut != set(), calls[:count]
@@ -174,7 +174,7 @@ def test_the_states_depend_on_neither_the_seed_nor_the_name_of_the_host() -> Non
 
     swept(test, "db", one := [], seed=1)
     swept(test, "laptop", two := [], seed=2)
-    assert sorted(one) == sorted(two) and len(one) == 1 + 1 + 2 + 2 + 8 + 15
+    assert sorted(one) == sorted(two) and len(one) == 1 + 1 + 2 + 2 + 8 + 15 + 15
 
 
 def test_a_sample_begins_with_all_lost_all_kept_and_single_names() -> None:

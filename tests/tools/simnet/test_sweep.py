@@ -83,9 +83,42 @@ def test_what_the_last_file_call_leaves_is_tried_however_the_test_ends(how, endi
     sweep = swept(test)
     play = sweep.causes()[0].play
     assert play.struck[0].where.startswith(" after its file call")
-    assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending)
+    assert ("add `host.crash()`" in sweep.summary()) == ("crash" not in ending and how != "run")
     assert crash_points(str(play)).startswith("4:state")
     assert played(Play((), [play.cuts[0]._replace(known=None)]), test).error, "its name repeats it"
+
+
+def test_a_save_without_a_sync_fails_although_the_test_has_no_power_cut() -> None:
+    async def test(world, syncs_later):
+        host = world.host("a")
+        with suppress(HostCrashed):
+            await host.run(os.mkdir, "note")
+            if syncs_later:
+                await host.run(os.sync)
+            assert (host.folder / "note").exists()
+
+    ((play, _),) = swept(test, False).failures
+    assert "has returned without any sync" in next(play.explanation())
+    assert played(Play((), play.cuts), test, False).error, "its name repeats it"
+    assert swept(test, True).summary() == "3 of 3 points of a, all 5 disk states"
+
+
+@pytest.mark.parametrize("folders", ["source", ".", "source .", ". source"])
+def test_a_rename_with_a_sync_of_only_its_source_folder_is_named(folders) -> None:
+    def move():
+        Path("source/note").rename("note")
+        for folder in folders.split():
+            os.fsync(fd := os.open(folder, os.O_RDONLY))
+            os.close(fd)
+
+    async def test(world):
+        host = world.host("a")
+        (host.folder / "source/note").mkdir(parents=True)
+        with suppress(HostCrashed):
+            await host.run(move)
+
+    sweep = swept(test)
+    assert ("only the source was synced" in sweep.summary()) == (not sweep.is_whole) == (folders == "source")
 
 
 def save_synced():
@@ -206,7 +239,7 @@ def test_a_sample_says_so_and_has_the_rare_lines() -> None:
         await once(world, program)
         reached.extend(text for _, text in world._story if "crashes" in text)
 
-    assert swept(test, most=3).summary().startswith("3 of 32 points of a (a sample of 3, by the seed), 4 disk states")
+    assert swept(test, most=3).summary().startswith("3 of 33 points of a (a sample of 3, by the seed), 4 disk states")
     assert sum("in mkdir" in text for text in reached) == 1
 
 
@@ -360,14 +393,14 @@ def test_the_marker_reports_what_was_tried(tmp_path: Path, monkeypatch) -> None:
     said = suite(tmp_path, SUITE, "-n", "1", "--shrink")
     assert "6 failed, 3 passed, 1 skipped, 1 xfailed in" in said, said
     for line in (
-        "test_passes[any]: 3 of 3 points of a, 8 disk states; not tried: whether the last changes of a are durable",
-        "test_fails: 3 of 3 points of a, 8 disk states; the test fails at 2 points;",
+        "test_passes[any]: 4 of 4 points of a, all 12 disk states\n",
+        "test_fails: 4 of 4 points of a, all 12 disk states; the test fails at 3 points\n",
         "\nAssertionError: it is empty\n  a crashes in write, at test_suite.py:9 (write). Its file calls until then:\n",
         "A failure at a crash point is not shrunk",
         "test_fails_anyway: no point was tried: the test fails before any crash of the sweep\n",
-        "test_skips_a_point: 1 of 3 points of a, 6 disk states, in 8 runs; it skips itself at 2;",
+        "test_skips_a_point: 1 of 4 points of a, 9 disk states, in 12 runs; it skips itself at 3\n",
         "test_two_markers: 2 of 2 points of a, b, all 2 disk states\n",
-        "test_differs: 0 of 3 points",
+        "test_differs: 0 of 4 points",
         "The run for point 1 differs from the first one before that point.",
         'The marker is sim_sweep("host"',
         "sim_sweep needs the fixture `world`",
@@ -388,7 +421,7 @@ def test_an_executor_sweeps_the_points_that_are_asked_for(tmp_path: Path) -> Non
     text = SUITE.replace('sim_sweep("a")', 'sim_sweep("a", most=1)') + THREADS
     options = ("-k", "passes", "--sim-seeds", "2", "--sim-executor", "test_suite:executor", "--sim-points", "all")
     said = suite(tmp_path, text, *options)
-    assert "2 passed" in said and said.count(": 3 of 3 points of a, 8 disk states") == 2, said
+    assert "2 passed" in said and said.count(": 4 of 4 points of a, all 12 disk states") == 2, said
 
 
 STOPPED = """
