@@ -220,7 +220,6 @@ class Play:
     async def check(self) -> None:
         if not self.crashed.is_set():
             need(self.told == ("Refused" if self.change == "cancel" else "OK"), f"the caller is told {self.told}")
-            need(self.ledger.live_chunks, "no shard has moved live")
         await self.check_recovered()
         now = await self.control.query()
         ends = {"OK": self.goal, "Refused": self.goal.keeping(self.old, set(range(self.shards))), "": self.old}

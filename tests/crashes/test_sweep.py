@@ -10,7 +10,7 @@ from shardkv.testing import Simulation
 from shardkv.tools.harness.crash_points import points
 from tests.crashes import sweep
 from tests.crashes.bugs import BUGS
-from tests.crashes.play import Restart
+from tests.crashes.play import Play, Restart
 from tests.support.pages import ROOT
 
 
@@ -76,6 +76,11 @@ def test_steps_in_the_wrong_order_are_found_only_by_a_crash(bug: str, at: str, w
     assert len(BUGS) == 3
     said = crashes("--bug", bug, "--victims", "all", "--at", at, "--first", code=1)
     assert wrong in said and f"--seed 1 --bug {bug}\n" in said
+
+
+def test_the_shards_of_the_sweep_move_live_under_writes(shardkv_sim: Simulation) -> None:
+    marks = shardkv_sim(lambda world: Play(world, "leave", 4, lambda moments: None).run()).ledger.move_marks()
+    assert marks["move: live, with patches"] and not marks["move: frozen"]
 
 
 def test_no_fork_runs_when_trio_shuts_down(monkeypatch: pytest.MonkeyPatch) -> None:
