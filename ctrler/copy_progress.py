@@ -43,6 +43,8 @@ class CopyProgress:
     """The last page had everything that the source had when it was read."""
     rows_first: bool = False
     """The last page had no new rows. If a patch and a row are too large for one page, they take turns."""
+    held_up: bool = False
+    """The next page has waited long for a frozen shard. It says nothing about the copy's speed, so it hardly counts."""
     note_at: float = -inf
     """When the next NOTE is due."""
     fallback: str = ""
@@ -50,7 +52,8 @@ class CopyProgress:
 
     def took(self, page_bytes: int, *, has_rows: bool, more: bool) -> None:
         """The target has taken a live page."""
-        self.sent += page_bytes
+        self.sent += 1 if self.held_up else page_bytes
+        self.held_up = False
         self.caught_up = not more
         if self.phase is not Phase.FROZEN:
             self.phase = Phase.COPYING if has_rows and more else Phase.CATCHING_UP

@@ -43,8 +43,10 @@ class FreezeLimit:
             self._bytes.subtract(dict.fromkeys(gids, size))
             self._released.unpark_all()
 
-    async def give_way(self, gids: Sequence[int]) -> None:
-        """Call this before a page of a shard that is still served. The steps of a frozen shard would queue behind it."""
-        with trio.move_on_after(GIVE_WAY_S):
+    async def give_way(self, gids: Sequence[int]) -> bool:
+        """Call this before a page of a shard that is still served. The steps of a frozen shard would queue behind it.
+        False if one is still frozen."""
+        with trio.move_on_after(GIVE_WAY_S) as waiting:
             while any(self._bytes[gid] for gid in gids):
                 await self._released.park()
+        return not waiting.cancelled_caught

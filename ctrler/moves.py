@@ -699,7 +699,7 @@ class Mover:
         self._report_step(None, shard)
         if progress.is_throttled:
             await self._live_rest.wait()
-        await self._limit.give_way(gids)
+        progress.held_up = not await self._limit.give_way(gids)
         return self._live_rest if progress.is_throttled else None
 
     async def _write_page(

@@ -1,5 +1,6 @@
 """Shards move while they are served, in simulated clusters."""
 
+from contextlib import ExitStack
 from io import BytesIO
 from random import Random
 
@@ -228,6 +229,22 @@ def test_a_copy_that_waits_for_its_freeze_keeps_catching_up(monkeypatch):
 
     scene = moved(make_room, keys=30)
     assert (scene.restarts, scene.fallbacks, scene.frozen_pages) == (0, 0, 1) and scene.steps.count("note") > 10
+
+
+def test_a_copy_that_a_frozen_shard_slows_down_does_not_fall_back(monkeypatch):
+    limit, frozen = moves.FreezeLimit(), ExitStack()
+    monkeypatch.setattr(moves, "FreezeLimit", lambda: limit)
+
+    async def hold_up(scene, number):
+        if number == 1:
+            frozen.enter_context(limit.reserve((1, 2), moves.FROZEN_BYTES))
+        if number < 20:
+            await scene.write(range(20))
+        else:
+            frozen.close()
+
+    scene = moved(hold_up, keys=30)
+    assert (scene.fallbacks, scene.frozen_pages) == (0, 1)
 
 
 def test_a_backup_does_not_wait_for_a_live_copy():
