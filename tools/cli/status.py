@@ -135,7 +135,7 @@ def _shard_texts(health: Health) -> Iterator[str]:
     """Which shards are not served, and why."""
     routing = health.routing
     if routing is None:
-        yield "shards: not checked, the controllers do not tell the configuration"
+        yield "shards: not checked, the controllers do not tell the configuration. There may be more groups"
         return
     if not health.unserved:
         new = "none yet, no group has joined: see `shardkv ctrl join --help`"

@@ -72,6 +72,11 @@ def test_every_command_finds_the_whole_cluster_through_one_peer(folder: Path, pe
     assert call("peer", "kill", "server-2-0", "--dir", folder).exit_code == 0
     assert "without group 2" in run("recover", "2 --from file.backup --yes")
     assert run("get", "color") == "red"
+    for name in ("server-0-0", "server-0-1"):
+        assert call("peer", "kill", name, "--dir", folder).exit_code == 0
+    until(lambda: call("ctrl", "query", "--dir", folder, "--deadline", "1").exit_code)
+    why, _, living = run("inspect verify", code=3).partition("without --connect: ")
+    assert "found no leader" in why and set(living.split()) == {run.address, addresses["server-0-2"]}
     assert run.ran == set(with_connect(cli)), "each command with --connect needs a line in this test"
 
 
@@ -110,6 +115,7 @@ def manage(run: Operator, addresses: dict[str, str]) -> None:
     run("token remove", "shop")
     assert "already" in run("upgrade")
     assert "configuration 2" in run("ctrl leave", "2")
+    assert "server-2-0" in Operator(addresses["server-2-0"])("inspect info")
     run("ctrl forget", "2")
     assert "configuration 3" in run("ctrl join", f"2 --address {addresses['server-2-0']}")
     shard = json.loads(run("ctrl query", "--json"))["shards"].index(1)

@@ -14,16 +14,20 @@ from contextlib import contextmanager
 from difflib import get_close_matches
 from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.errors import Unavailable
 from shardkv.tools.cli.common import Commands, known_peers, put_out, with_cluster
 from shardkv.tools.cli.streams import rich_console
-from shardkv.tools.common.failure import USAGE, fail, warn
+from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.words import Row
 from shardkv.user_files import write_private
+
+if TYPE_CHECKING:
+    from shardkv.tools.cluster.remote.running import RunningCluster
 
 SECTIONS = {
     "What happened": {
@@ -93,7 +97,7 @@ def inspect() -> None:
     looking things up.
 
     Without access to the files, give the address (HOST:PORT) of a running peer instead of DIR, or --connect for all peers
-    of a running cluster. This works for all commands that only read.
+    of a running cluster, in the commands that have this option.
 
     \b
     Examples: shardkv inspect shardkv-data
@@ -138,13 +142,14 @@ def paths(command: Callable[..., None]) -> Callable[..., None]:
     @click.option(
         "--connect",
         metavar="HOST:PORT,...",
-        help="All peers of the running cluster that has these peers, over the network.",
+        help="Any peers of a running cluster: read their groups, the controllers, and all groups of the configuration.",
     )
     @wraps(command)
     def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
-        command(directories=[*directories, *([] if connect is None else _running_peers(connect))], **rest)
+        running = [] if connect is None else with_cluster(known_peers(None, connect), _addresses)
+        command(directories=[*directories, *running], **rest)
 
     return with_paths
 
@@ -196,7 +201,13 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
-def _running_peers(connect: str) -> list[Path]:
-    """The addresses of all peers of the cluster, by group. Ends the program if no controller answers."""
-    rows = with_cluster(known_peers(None, connect), lambda cluster: cluster.serving_peers())
+async def _addresses(cluster: RunningCluster) -> list[Path]:
+    """The peers that --connect means. Without the controllers whole groups could be missing, so the command ends."""
+    try:
+        rows = await cluster.serving_peers(with_seeds=True)
+    except Unavailable as error:
+        found = " ".join(row["address"] for row in await cluster.peers() if "role" in row)
+        fail(
+            f"{error}. To read only the peers that answer, give their addresses without --connect: {found}", UNREACHABLE
+        )
     return [Path(row["address"]) for row in rows if row["address"]]

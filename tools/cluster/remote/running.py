@@ -69,14 +69,15 @@ class RunningCluster:
         found.require_answer()
         return [row for gid in found.gids for row in found.rows(gid) if row["state"] != "removed"]
 
-    async def serving_peers(self) -> list[PeerRow]:
+    async def serving_peers(self, *, with_seeds: bool = False) -> list[PeerRow]:
         """As `peers`, for the controllers and the groups of the configuration. No group is missing: if the controllers do not
-        answer, it raises `Unavailable` with the reason."""
+        answer, it raises `Unavailable` with the reason. `with_seeds` adds the groups of the seeds."""
         gids = {0, *(await self.controllers.routing(deadline_s=CONTROLLERS_S)).addresses}
-        rows = [row for row in await self.peers() if row["gid"] in gids]
+        rows = await self.peers()
+        gids |= {row["gid"] for row in rows if with_seeds and row["address"] in self.known.seeds}
         if missing := gids - {row["gid"] for row in rows}:
             raise Unavailable(f"the controllers have not said where group {min(missing)} is: see `shardkv status`")
-        return rows
+        return [row for row in rows if row["gid"] in gids]
 
     async def addresses(self) -> dict[str, str]:
         """The address of each peer, by name. A silent peer is left out if another one answers at its address."""
