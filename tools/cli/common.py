@@ -25,7 +25,7 @@ import click
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.places import DEFAULT_FOLDER, TOKEN_FILE, pid_file
-from shardkv.tools.cli.parameters import apply_rules
+from shardkv.tools.cli.parameters import apply_rules, for_this_cluster
 from shardkv.tools.cli.streams import OutputLost, rich_console
 from shardkv.tools.common.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
 from shardkv.user_files import BadText
@@ -45,7 +45,7 @@ class _ShownFailure(click.ClickException):
     """A `Failure` as click knows it."""
 
     def __init__(self, failure: Failure) -> None:
-        super().__init__(failure.message)
+        super().__init__(for_this_cluster(failure.message))
         self.exit_code = failure.exit_code  # type: ignore[misc]  # of each failure its own
 
     def show(self, file: Any = None) -> None:

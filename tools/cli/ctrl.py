@@ -14,6 +14,7 @@ import click
 from shardkv.shell import command
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.cli.common import Group, client_options, known_peers, one_line_errors, put_out, run, with_cluster
+from shardkv.tools.cli.parameters import for_this_cluster
 from shardkv.tools.cli.rebuild import rebuild, renew
 from shardkv.tools.common.failure import USAGE, fail, warn
 
@@ -117,13 +118,13 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
             f"  moves that fell back to a frozen copy: {found['fallbacks']} (the leading controller's log says why)"
         )
     if found["trouble"]:
-        click.echo(f"  trouble: {found['trouble']}")
+        click.echo(f"  trouble: {for_this_cluster(found['trouble'])}")
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
     for gid, count in found["left"].items():
-        hint = "" if gid in members else f"; if it never comes back: {command('shardkv ctrl forget', gid)}"
+        hint = "" if gid in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
         what = "told that they stay" if gid in members else "deleted there"
-        click.echo(f"  group {gid} does not answer: {count} shards are still to be {what}{hint}")
+        click.echo(f"  group {gid} does not answer: {count} shards are still to be {what}{for_this_cluster(hint)}")
 
 
 @ctrl.command()
@@ -349,12 +350,12 @@ def cancel(
     elif not num:
         click.echo("cancelled before it began")
     elif over:
-        click.echo(f"change {num} is over: `shardkv ctrl query` shows who has which shard")
+        click.echo(for_this_cluster(f"change {num} is over: `shardkv ctrl query` shows who has which shard"))
     else:
         click.echo(f"change {num} is cancelled, and waits:")
         for shard, step, gid, _ in found["steps"]:
             click.echo(f"  shard {shard}: {step} at group {gid}")
-        click.echo("if such a group never comes back: shardkv ctrl cancel --accept-loss")
+        click.echo(for_this_cluster("if such a group never comes back: `shardkv ctrl cancel --accept-loss`"))
 
 
 def _request(text: str | None) -> bytes | None:

@@ -4,6 +4,7 @@ a new command needs to do nothing.
 * A path may begin with `~`, also in a variable. An empty one is refused.
 * A number is never `nan`, and that of a group, a shard or a configuration fits into a request.
 * `--dir` on the command line beats SHARDKV_CONNECT.
+* Advice in an error names the cluster that the command was for (`for_this_cluster`).
 * A page is never written over an input, or over a file that is no page.
 """
 
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -27,6 +29,12 @@ from shardkv.user_files import user_path
 SENT_NUMBERS = ("gid", "shard", "num")
 PAGE_OPTIONS = ("--html", "--picture")
 PAGE_SUFFIXES = (".html", ".htm", ".svg")
+
+_ADVICE = (
+    r"(?<!of )`(shardkv (?:(status|upgrade|token|ctrl(?! re[nb]))|ctrl|up|down|peer|group|restore|recover)\b[^`]*)`"
+)
+"""A command that takes --dir. The second group matches if --connect will do: `ctrl renew`, `ctrl rebuild` and `recover`
+use `cluster.toml`."""
 
 _done: WeakSet[click.Command] = WeakSet()
 
@@ -73,10 +81,30 @@ def _checked(callback: Callable[..., Any]) -> Callable[..., Any]:
             if parameter.opts[0] in PAGE_OPTIONS and isinstance(value, Path):
                 _check_page(parameter.opts[0], value, {k: v for k, v in values.items() if k != parameter.name})
         if _names_a_directory(context):
-            values["connect"] = None
+            values["connect"] = context.params["connect"] = None
+        context.meta[__name__] = context  # its errors are shown when its own context has ended
         return callback(**values)
 
     return checked
+
+
+def for_this_cluster(text: str) -> str:
+    """Add the running command's --dir and --connect to the commands between backticks. Peers and libraries give advice
+    without knowing them, and pasted like that it would go to ./shardkv-data."""
+    context = click.get_current_context()
+    context = context.meta.get(__name__, context)
+    connect, source = context.params.get("connect"), context.get_parameter_source("folder")
+    folder = context.params["folder"] if source is ParameterSource.COMMANDLINE else None
+
+    def completed(found: re.Match[str]) -> str:
+        from shardkv.shell import command  # `get` and `put` load this module
+
+        if re.search(r" --(dir|connect|help)\b|^shardkv up --from", found[1]):
+            return found[0]
+        place = folder or ("CLUSTER_DIR" if connect and not found[2] else None)
+        return f"`{command(found[1], connect=found[2] and connect, dir=place)}`"
+
+    return re.sub(_ADVICE, completed, text)
 
 
 def _names_a_directory(context: click.Context) -> bool:

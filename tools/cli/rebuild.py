@@ -21,6 +21,7 @@ from shardkv.tools.cli.common import (
     tell,
     with_cluster,
 )
+from shardkv.tools.cli.parameters import for_this_cluster
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: 
         click.echo(f"  lost group {' or '.join(map(str, made.lost))}: shards {' '.join(waiting)}")
     click.echo(LOST_WITH_THEM)
     if made.lost:
-        click.echo("Next comes a recovery: `shardkv status` names the commands")
+        click.echo(for_this_cluster("Next comes a recovery: `shardkv status` names the commands"))
 
 
 async def _prepare(folder: Path) -> Addresses:
@@ -176,6 +177,5 @@ def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) ->
             f'The peers of living groups need `controllers = "{",".join(new)}"`, and a restart if that is new to them. '
             f"It is set in their files in {folder}: edit those on other machines"
         )
-    click.echo(
-        f"{'Then' if files else 'The new controllers run. Next'}: shardkv ctrl rebuild, as `shardkv status` says"
-    )
+    when = "Then" if files else "The new controllers run. Next"
+    click.echo(for_this_cluster(f"{when}: `shardkv ctrl rebuild`, as `shardkv status` says"))

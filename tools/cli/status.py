@@ -15,6 +15,7 @@ import click
 
 from shardkv.shell import wrapped
 from shardkv.tools.cli.common import dir_option, json_option, known_peers, run, tell, with_cluster
+from shardkv.tools.cli.parameters import for_this_cluster
 from shardkv.tools.common.failure import warn
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -98,21 +99,21 @@ def _lines(health: Health) -> Iterator[str]:
     yield ""
     groups = [_group_text(group, gid in health.unused) for gid, group in health.groups.items()]
     for text in (_level_text([row for group in health.used for row in group.rows]), *groups, *_shard_texts(health)):
-        yield from wrapped(text, 80, rest="    ")
+        yield from wrapped(for_this_cluster(text), 80, rest="    ")
     for step in health.steps:
         yield ""
         text = f"{'UNFINISHED' if step.is_due else 'next'}: {step.text}{':' * bool(step.commands)}"
         yield from wrapped(text, 80, rest="    ")
         for command in step.commands:
-            yield _for_a_shell(command)
+            yield _for_a_shell(for_this_cluster(f"`{command}`").strip("`"))
     if any(step.commands for step in health.steps):
-        yield "Then run `shardkv status` again."
+        yield "Then run this status command again."
 
 
 def _for_a_shell(command: str) -> str:
     """Long commands are continued before an option, but never inside of quotes."""
     lines = ["  $"]
-    for part in re.findall(r"\S(?:\\.|'[^']*'|(?! --(?:ctrl|from|to|lost|dir|address) ).)*", command):
+    for part in re.findall(r"\S(?:\\.|'[^']*'|(?! --(?:ctrl|from|to|lost|dir|connect|address) ).)*", command):
         if len(lines[-1]) + len(part) > 77 and lines != ["  $"]:
             lines.append("     ")
         lines[-1] += f" {part}"

@@ -59,7 +59,7 @@ def copy_text(cluster: LocalCluster, elsewhere: dict[str, str]) -> str:
     name, address = next(iter(elsewhere.items()))
     return (
         f"{cluster.folder}: {name} runs at {address} from another copy of this directory: name that one with --dir, or "
-        "stop it with `shardkv down` first"
+        "stop its peers first"
     )
 
 

@@ -196,8 +196,8 @@ async def test_a_cluster_of_init_is_restored_once(tmp_path):
             with open_backup(file) as reader:
                 name = f"restore:{reader.verify().digest.hex()}:{floor}"
             await announce(outside_controller(rpc, manifest), name, {1: at[1:2], 2: at[2:]})
-        assert "`shardkv status` says what" in await do("backup", tmp_path / "again", "--dir", folder, code=2)
-        assert "`shardkv status` says what" in await do("scan", "--deadline", 3, "--dir", folder, code=3)
+        assert f"status --dir {folder}` says" in await do("backup", tmp_path / "again", "--dir", folder, code=2)
+        assert f"status --dir {folder}` says" in await do("scan", "--deadline", 3, "--dir", folder, code=3)
         assert "restore was interrupted" in await do("status", "--dir", folder, code=1)
         assert (await do("restore", file, "--dir", folder, "--json"))["floor"] == floor
         assert len(await all_of(folder)) == 20 and not read_manifest(folder).source
@@ -249,7 +249,7 @@ async def test_nothing_but_the_restore_gives_a_half_restored_cluster_its_configu
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as controller:
         try:
             for words in (("ctrl", "join", 1), ("ctrl", "rebuild"), ("group", "add", 2, "--address", at[2])):
-                assert "run `shardkv restore` again" in await do(*words, "--dir", tmp_path, code=2)
+                assert f"restore --dir {tmp_path}` again" in await do(*words, "--dir", tmp_path, code=2)
         finally:
             controller.kill()
 

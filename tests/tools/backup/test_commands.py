@@ -66,7 +66,7 @@ def test_verify_says_that_a_file_is_empty(tmp_path):
 def test_up_from_a_backup_points_to_restore(file, tmp_path):
     command = [sys.executable, "-m", "shardkv", "up", "--detach", "--from", file, "--dir", tmp_path / "new"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    assert done.returncode == 2 and "use `shardkv restore`" in done.stderr and not (tmp_path / "new").exists()
+    assert done.returncode == 2 and "use `shardkv restore --dir " in done.stderr and not (tmp_path / "new").exists()
 
 
 def test_the_advice_for_a_lost_group_is_in_the_order_of_doing():

@@ -13,7 +13,8 @@ import pytest
 
 import shardkv
 from shardkv.tools.cli.main import cli
-from shardkv.tools.cluster.files.settings import need_manifest
+from shardkv.tools.cluster.files.settings import need_manifest, write_manifest
+from shardkv.tools.cluster.local import Layout
 from tests.support.cli import call
 from tests.support.waiting import until
 
@@ -137,3 +138,15 @@ def test_a_peer_that_was_added_later_leads_to_the_present_members(used_cluster, 
     with shardkv.connect_sync(addresses["server-1-3"]) as kv:
         for key, (value, _) in used_cluster.values.items():
             assert kv.get(key).value == value
+
+
+def test_advice_in_an_error_is_for_the_same_cluster(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("my data").mkdir()
+    write_manifest(Path("my data"), manifest := Layout().local_manifest())
+    address = manifest.controllers[0]
+    assert "`shardkv up --detach --dir 'my data'`" in call("get", "key", "--dir", "my data").stderr
+    assert "`shardkv ctrl status`" in call("ctrl", "request", "?").stderr
+    monkeypatch.setenv("SHARDKV_CONNECT", address)
+    assert f"`shardkv ctrl status --connect {address}`" in call("ctrl", "request", "?").stderr
+    assert "`shardkv ctrl status --dir 'my data'`" in call("ctrl", "request", "?", "--dir", "my data").stderr

@@ -339,7 +339,8 @@ def test_a_group_that_comes_back_after_a_rebuild_is_not_recovered(status):
     peers = Peers(THREE)
     peers.repairs = [["rebuild", 0, 1, [1], ""]]
     told = status(peers)
-    assert told.code == 1 and "$ shardkv ctrl rebuild Then" in told.text and "recover" not in told.text
+    assert told.code == 1 and "recover" not in told.text
+    assert "$ shardkv ctrl rebuild --dir CLUSTER_DIR Then" in told.text
 
 
 @pytest.mark.parametrize("name", ["my data", "it's --dir x", "a --to b's --from c", "$(x) `y`", "two  spaces\n."])
@@ -362,3 +363,9 @@ def test_a_peer_whose_name_cannot_be_looked_up_is_shown_with_that_reason(status)
 
     told = status(WithoutName(THREE))
     assert told.problems == {(1, 1): ["silent"]} and "the DNS lookup failed" in told.text
+
+
+def test_with_connect_a_command_that_needs_the_directory_asks_for_it(status):
+    peers = Peers(THREE)
+    del peers.said[0, 0]
+    assert "$ shardkv ctrl renew --ctrl HOST:PORT --dir CLUSTER_DIR Then" in status(peers).text
