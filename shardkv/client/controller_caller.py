@@ -2,7 +2,7 @@
 
 Every peer of a cluster knows the addresses of all controllers, and tells them in its reply to PEER_INFO. A
 `ControllerCaller` asks for them with its first call, again when they are old, and whenever the controllers do not
-answer. If no controller tells it, it asks the other peers that it knows. No call waits for any of this. If a given
+answer. If no controller tells it, it asks the other peers that it knows. Only a first call may wait for this. If a given
 address turns out to be a peer of a shard group, the controllers that it names take its place.
 
 **Old controllers** may come back after `shardkv ctrl rebuild`, elect a leader, and answer as if nothing had happened. Only
@@ -13,6 +13,7 @@ not lead adds its epoch to NOT_LEADER, so one new controller is enough to outwei
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any
@@ -148,6 +149,9 @@ class ControllerCaller(GroupCaller):
     async def look(self, wait_s: float = ALL_S) -> Routing | None:
         """The configuration, by `ask_all`. Where the controllers are now is found out afterwards."""
         reply = await self.ask_all(QUERY, [None], lambda reply: _routing_in(reply).age, wait_s)
+        if self._is_unsure and not (self._turns or self._epochs):
+            with trio.move_on_after(wait_s):  # wait for all: the fastest peer may name old controllers
+                await self._ask_each(self.peers()[:LISTED_AT_ONCE], replace=False)
         if reply is None or self.in_doubt:
             self._search()
         else:
@@ -204,20 +208,19 @@ class ControllerCaller(GroupCaller):
             self._searched_at = trio.current_time()
             peers = [*self.peers(), *((None, address) for address in sorted(self._guides))]
             first = self._turns * PEERS_AT_ONCE
-            count = LISTED_AT_ONCE if self._is_unsure and not (self._turns or self._epochs) else PEERS_AT_ONCE
             self._turns += 1
-            others = [peers[(first + n) % len(peers)] for n in range(min(count, len(peers)))]
+            others = [peers[(first + n) % len(peers)] for n in range(min(PEERS_AT_ONCE, len(peers)))]
             self._ask([(0, self.addresses[self._turns % len(self.addresses)]), *others], replace=False)
 
     def _ask(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
         self._asked_at = trio.current_time()
-
-        async def ask_each() -> None:
-            async with trio.open_nursery() as nursery:
-                for gid, address in peers:
-                    nursery.start_soon(self._learn, gid, address, replace)
-
+        ask_each = partial(self._ask_each, peers, replace=replace)
         self.rpc.start_soon(ask_each)
+
+    async def _ask_each(self, peers: Sequence[tuple[int | None, str]], *, replace: bool) -> None:
+        async with trio.open_nursery() as nursery:
+            for gid, address in peers:
+                nursery.start_soon(self._learn, gid, address, replace)
 
     async def _learn(self, gid: int | None, address: str, replace: bool) -> tuple[str, ...]:
         """Take the addresses that one peer knows. Unless they `replace` the known ones, they are added: while the

@@ -45,7 +45,8 @@ class Network(Peers):
 
 
 async def as_a_command(peers, seeds):
-    return (await RunningCluster(peers, KnownPeers(seeds)).controllers.query()).num
+    known = seeds if isinstance(seeds, KnownPeers) else KnownPeers(seeds)
+    return (await RunningCluster(peers, known).controllers.query()).num
 
 
 async def as_a_program(peers, seeds):
@@ -184,3 +185,19 @@ def test_a_peer_has_no_address_if_another_one_answers_there():
         GROUP[1],
         "silent:1",
     )
+
+
+@both
+def test_with_an_old_file_the_highest_epoch_wins_and_not_the_fastest_peer(number):
+    peers = Network()
+    peers.said[1, 2]["controllers"], peers.delays[GROUP[2]] = ["new:1"], 0.3
+    peers.replies["new:1"] = [0, *encode_routing(replace(peers.routing, current=config(7, 1, 1), _epoch=7))]
+    known = KnownPeers(listed={0: {0: "gone:1"}, 1: dict(enumerate(GROUP))})
+    assert virtually(number, peers, known if number is as_a_command else known.contacts) == 7
+
+
+def test_the_search_prefers_renewed_controllers_that_only_a_shard_group_names():
+    peers, new = Network(), address(0, 7)
+    peers.said[0, 7] = peers.said[0, 0] | {"incarnation": 1 << 40, "controllers": [new], "members": [[0, True, new]]}
+    peers.said[1, 1]["controllers"] = [new]
+    assert virtually(RunningCluster(peers, KnownPeers([address(0, 0), GROUP[1]])).addresses)["server-0-0"] == new

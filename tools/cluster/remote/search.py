@@ -126,14 +126,12 @@ class Search:
             self.old[old[0]] = old[1]
 
     async def _find_controllers(self) -> None:
-        """The controllers know best where they are. If none has answered, the other peers may know."""
+        """Ask all controllers that any peer names. Those that have answered may be old ones."""
         for _ in range(2):
             telling = [status for _, group in sorted(self.answers.items()) for _, status in group.values()]
             if telling:
                 self._named[0] = telling[0]["controllers"]
-            asked = [status for status in telling if not status["gid"]]
-            if len({frozenset(status["controllers"]) for status in asked}) != 1:  # none, or old ones among them
-                await self._ask(address for status in asked or telling for address in status["controllers"])
+            await self._ask(address for status in telling for address in status["controllers"])
         await self._find_members([0])
 
     async def _ask_controllers(self) -> None:
