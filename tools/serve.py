@@ -44,6 +44,7 @@ from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
+from shardkv.systems import end_on_sigterm
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
 from shardkv.tools.cluster.files.toml_file import SettingsError, exposure
 
@@ -347,6 +348,7 @@ def prepare(arguments: Sequence[str]) -> None:
 def main(arguments: list[str] | None = None, host: PeerKind | None = None) -> int:
     """`python -m shardkv.tools.serve FILE [--json] [--new] [--failpoints[=SPEC,...]] [--pid-fd=N]`, which `shardkv
     up` uses. Returns the exit code."""
+    end_on_sigterm()
     gc.set_threshold(100_000)  # loading makes fewer objects, and hardly any garbage
     words = list(sys.argv[1:] if arguments is None else arguments)
     files = [word for word in words if not word.startswith("--")]

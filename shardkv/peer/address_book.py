@@ -164,7 +164,7 @@ class MemberWatch:
     def _says_removed(self, answer: GroupMembers) -> bool:
         """A peer of another group of this name may listen where a member was. Its word does not count."""
         state, told = self._state, answer.membership
-        first = self._settings.membership
+        first = self._settings.ancestors
         return told.has_removed(state.me) and not any(is_stranger(state, first, *voter) for voter in told.voters)
 
     async def _try(self, peer: int, addresses: Sequence[str]) -> None:

@@ -264,7 +264,7 @@ class RaftReplica(Replica):
         """The lowest incarnation that a peer of the group may have, None if it was removed. If this peer has no log yet,
         its settings say it."""
         state = self.node.core.state
-        return needed_incarnation(state, peer) if state.membership.voters else self.settings.incarnations.get(peer, 0)
+        return needed_incarnation(state, peer) if state.membership.voters else self.settings.lowest_incarnation(peer)
 
     def members(self) -> GroupMembers:
         """See `Replica`."""
@@ -306,7 +306,7 @@ class RaftReplica(Replica):
 
     def _is_stranger(self, peer: int, incarnation: int) -> bool:
         state = self.node.core.state
-        if is_stranger(state, self.settings.membership, peer, incarnation):
+        if is_stranger(state, self.settings.ancestors, peer, incarnation):
             return True
         try:
             refuse_if_outgrown(state, self._forming.disk_ids, peer)

@@ -15,7 +15,7 @@ from shardkv.places import peer_name
 from shardkv.raftlog.config import ELECTION_MS, HEARTBEAT_MS, RaftConfig
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import Address, address_text, parse_address
-from shardkv.raftlog.types import LEVEL, Member, Membership
+from shardkv.raftlog.types import LEVEL, NEAR, Member, Membership
 
 if TYPE_CHECKING:
     from shardkv.raftlog.limits import NodeLimits
@@ -86,6 +86,9 @@ class PeerSettings(Tuning):
     """One of `FOUNDS` if an empty peer may found its group (`shardkv.tools.cluster.procedures.empty_peer`)."""
     heal: bool = False
     """Whether an empty peer may ask its group to replace it."""
+    origins: tuple[int, ...] = ()
+    """Only without a settings file: the incarnations with which the group may have begun. Such a peer does not know which
+    members were added later, so `incarnations` is only a guess. Each real one is a little above one of these."""
 
     # These are in no file. They come from the program that runs the peer.
     config: RaftConfig = field(default_factory=RaftConfig)
@@ -118,6 +121,19 @@ class PeerSettings(Tuning):
     def membership(self) -> Membership:
         """The first members of the group. This is entry 1 of the log on all its peers."""
         return Membership(tuple(Member(p, self.incarnations[p]) for p in sorted(self.incarnations)), level=self.level)
+
+    @property
+    def ancestors(self) -> Membership:
+        """The members by whose incarnations a peer without a log recognizes its group."""
+        return Membership(tuple(Member(*one) for one in enumerate(self.origins))) if self.origins else self.membership
+
+    def lowest_incarnation(self, peer: int) -> int:
+        """The lowest incarnation that this member can have."""
+        return min(self.origins, default=self.incarnations.get(peer, 0))
+
+    def may_have(self, incarnation: int) -> bool:
+        """Whether the peer's first disk, or a replacement of it, can have this incarnation."""
+        return any(0 <= incarnation - first < NEAR for first in (self.incarnation, *self.origins))
 
     @property
     def encrypt(self) -> bool | None:

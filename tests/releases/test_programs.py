@@ -111,9 +111,12 @@ def test_the_example_projects_of_later_releases(release: str, name: str, tmp_pat
 @pytest.mark.parametrize("release", LATER)
 def test_their_other_examples_are_still_those_of_the_docs(release: str) -> None:
     """Then the tests of the docs run them. Before you change such an example, give its old copy a test here. Only
-    `list_log.py` may change: it reads the bytes on disk, which no release offers."""
+    `list_log.py` may change: it reads the bytes on disk, which no release offers. The old Kubernetes example runs in
+    tests/tools/cluster/test_kubernetes.py."""
     for path, text in files(release).items():
-        if path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
+        if "/kubernetes/" in path:
+            assert text == files("5b3992d")[path], path
+        elif path.startswith("docs/") and (path.split("/")[2] not in PROJECTS or path.endswith(SCRIPTS)):
             assert (ROOT / path).read_text(encoding="utf-8") == text, path
 
 

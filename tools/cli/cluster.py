@@ -309,7 +309,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
 
     If `shardkv up` runs the cluster, the peer is started, and the command waits until it votes. If `shardkv init` made
     it, the command writes the peer's files into --dir. Copy them to its machine, and run `shardkv serve --new NAME.toml`
-    there.
+    there. A peer without a settings file needs no files: start it before this command.
 
     \b
     Examples: shardkv peer add server-0-3
@@ -328,6 +328,8 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
         put_out({"name": peer_name, "done": "add", "votes": votes})
     elif votes:
         click.echo(f"{peer_name} is a voter")
+    elif not settings_file(folder, peer_name).exists():
+        click.echo(f"{peer_name} is a learner, and is running: it votes when it has caught up")
     else:
         start = shell.command("shardkv serve --new", settings_file(folder, peer_name))
         click.echo(f"{peer_name} is a learner: start it with `{start}`")

@@ -8,7 +8,7 @@ import sys
 
 import click
 
-from shardkv.systems import WrongSystem, need_linux
+from shardkv.systems import WrongSystem, end_on_sigterm, need_linux
 from shardkv.tools.cli.common import INTERRUPTED
 from shardkv.tools.cli.legacy import WithOldCommands
 from shardkv.tools.cli.streams import OutputLost, guard_streams
@@ -115,6 +115,7 @@ def cli() -> None:
 
 def main(command: click.Command = cli) -> None:
     """Run what the process was called with, and end the process."""
+    end_on_sigterm()
     # Most objects of a short command are those of its modules, and none of them is garbage. So look for garbage only
     # when there are more objects than these, and not at all when the process ends.
     gc.set_threshold(100_000)

@@ -210,7 +210,7 @@ def serve(file: Path | None, new: bool, failpoints: str | None, as_json: bool, *
 
     Without FILE, the options from --cluster on say who the peer is. Each has a variable: SHARDKV_SECRET_FILE for
     --secret-file, and so on. The command is the same at every start: if the directory is empty, the peer waits, founds its
-    group (--found), or heals (--heal).
+    group (--found), heals (--heal), or joins its group after `shardkv peer add`.
 
     \b
     Example: shardkv serve server-1-0.toml

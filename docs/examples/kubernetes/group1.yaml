@@ -6,7 +6,7 @@ metadata:
   name: shardkv-group1
 spec:
   serviceName: shardkv
-  replicas: 3 # as many as SHARDKV_PEERS has; scaling does not change a group's members
+  replicas: 3 # as many as SHARDKV_PEERS has; only `shardkv peer add` and `peer remove` change the members
   podManagementPolicy: Parallel # a new group needs all its peers before the first one is ready
   selector:
     matchLabels: {app: shardkv, group: "1"}
@@ -15,6 +15,7 @@ spec:
       labels: {app: shardkv, group: "1"}
     spec:
       automountServiceAccountToken: false
+      shareProcessNamespace: true # as PID 1, Python would miss a SIGTERM while it loads
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -35,10 +36,20 @@ spec:
           envFrom:
             - configMapRef: {name: shardkv}
           env:
+            - name: NAMESPACE # clients get the addresses below, so these must resolve in every namespace
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: SHARDKV_GID
               value: "1"
             - name: SHARDKV_PEERS
-              value: shardkv-group1-0.shardkv:7000,shardkv-group1-1.shardkv:7000,shardkv-group1-2.shardkv:7000
+              value: >-
+                shardkv-group1-0.shardkv.$(NAMESPACE).svc:7000,
+                shardkv-group1-1.shardkv.$(NAMESPACE).svc:7000,
+                shardkv-group1-2.shardkv.$(NAMESPACE).svc:7000
+            - name: SHARDKV_CONTROLLERS
+              value: >-
+                shardkv-ctrl-0.shardkv.$(NAMESPACE).svc:7000,
+                shardkv-ctrl-1.shardkv.$(NAMESPACE).svc:7000,
+                shardkv-ctrl-2.shardkv.$(NAMESPACE).svc:7000
           ports:
             - {name: peer, containerPort: 7000}
             - {name: metrics, containerPort: 9700}
@@ -65,7 +76,10 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /srv/shardkv/data}
             - {name: secrets, mountPath: /srv/shardkv/secrets, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        - name: tmp # for `shardkv inspect`, and for commands that write files
+          emptyDir: {}
         - name: secrets
           secret: {secretName: shardkv, defaultMode: 288} # 0440
   volumeClaimTemplates:

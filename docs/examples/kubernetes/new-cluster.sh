@@ -14,7 +14,6 @@ mv server-0-0.key peer.key
 rm server-*
 cat >settings.env <<END
 SHARDKV_CLUSTER=$(sed -n 's/^cluster = "\(.*\)"$/\1/p' cluster.toml)
-SHARDKV_CONTROLLERS=$(peers shardkv-ctrl)
 SHARDKV_HEAL=true
 # Remove the next line as soon as the cluster serves.
 SHARDKV_FOUND=cluster

@@ -1,4 +1,4 @@
-# Gives each pod the name POD.shardkv. Clients need the pods' own addresses, so there is no load balancer.
+# Gives each pod the name POD.shardkv.NAMESPACE.svc. Clients need the pods' own addresses, so there is no load balancer.
 apiVersion: v1
 kind: Service
 metadata:

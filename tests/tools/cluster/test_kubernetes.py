@@ -15,6 +15,7 @@ import pytest
 
 from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import ROOT
+from tests.support.release_programs import files, write
 
 pytestmark = [pytest.mark.system, pytest.mark.process]
 
@@ -22,24 +23,58 @@ ALONE = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--ki
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of the example, with a new cluster."""
+def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of the example, or of a release's, with a new cluster."""
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin")
     monkeypatch.delenv("SHARDKV_TOKEN", raising=False)
     monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
-    shutil.copytree(ROOT / "docs/examples/kubernetes", tmp_path / "k", ignore=shutil.ignore_patterns("cluster"))
+    if release := getattr(request, "param", ""):
+        write(
+            tmp_path / "k", {Path(path).name: text for path, text in files(release).items() if "/kubernetes/" in path}
+        )
+    else:
+        shutil.copytree(ROOT / "docs/examples/kubernetes", tmp_path / "k", ignore=shutil.ignore_patterns("cluster"))
     subprocess.run(["sh", tmp_path / "k/new-cluster.sh"], check=True)
     return tmp_path / "k"
 
 
-@pytest.mark.timeout(900)  # it starts 28 peers, and each may take ten seconds on a busy machine
-def test_the_pods_start_roll_change_their_secret_heal_and_never_serve_as_empty(folder: Path) -> None:
+def need_namespaces() -> None:
     if not shutil.which("ip") or subprocess.run([*ALONE, "true"], capture_output=True, check=False).returncode:
         pytest.skip("needs iproute2, and the right to make namespaces")
-    command = [*ALONE, sys.executable, "-m", "tests.tools.cluster.pods", folder]
+
+
+def play(story: str, folder: Path) -> None:
+    need_namespaces()
+    command = [*ALONE, sys.executable, "-m", "tests.tools.cluster.pods", story, folder]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=840, check=False)
     logs = [f"--- {log.name}\n{log.read_text()[-1500:]}" for log in sorted(folder.glob("*.log"))]
     assert done.returncode == 0, "\n".join([done.stderr, *logs])
+
+
+@pytest.mark.timeout(900)  # it starts 30 peers, and each may take ten seconds on a busy machine
+def test_the_pods_start_grow_shrink_change_their_secret_heal_and_never_serve_as_empty(folder: Path) -> None:
+    play("whole_life", folder)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("folder", ["5b3992d"], indirect=True)
+def test_a_cluster_of_an_earlier_example_serves_and_takes_the_new_manifests(folder: Path) -> None:
+    play("new_manifests", folder)
+
+
+SIGNALLED = """import os, signal, sys
+from shardkv.tools.cli.main import main
+assert os.getpid() == 1
+sys.addaudithook(lambda event, args: event == "import" and args[0] == "shardkv.tools.serve" and os.kill(1, signal.SIGTERM))
+main()
+"""
+
+
+def test_sigterm_ends_pid_1_while_it_loads_the_peer() -> None:
+    need_namespaces()
+    command = [*ALONE, sys.executable, "-c", SIGNALLED, "serve", "missing.toml"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr) == (143, "")
 
 
 @pytest.mark.long

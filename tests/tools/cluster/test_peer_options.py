@@ -33,6 +33,7 @@ from shardkv.tools.cluster.procedures import empty_peer
 from shardkv.tools.cluster.processes import free_ports
 from shardkv.tools.cluster.remote.peer_calls import peer_statuses
 from shardkv.tools.inspect.ask import remote
+from tests.reference.pages import ROOT
 
 OLD, NEW, ADMIN = (Token(bytes([byte]) * 32) for byte in (1, 2, 3))
 
@@ -66,6 +67,24 @@ def test_all_peers_come_to_the_same_members_and_an_option_overrides_its_variable
     assert read_options({"incarnations": "7, 8,9", "peer": "1"}, variables, "kv-0")[0].incarnation == 8
 
 
+def test_the_limits_of_the_page_are_accepted(variables) -> None:
+    (text,) = re.findall(r"`(connections_max=.*?)`", (ROOT / "docs/settings.md").read_text())
+    assert read_options({}, variables | {"SHARDKV_LIMITS": text}, "kv-0")[0].limits["clients_max"] == 4096
+
+
+@pytest.mark.parametrize("founder", range(3))
+def test_an_added_peer_accepts_the_incarnations_of_its_group_though_a_founder_is_gone(variables, founder) -> None:
+    given = read_options({}, variables, "kv-0")[0].incarnations[founder] + 7
+    peers = "127.0.0.1:1, 127.0.0.1:2, 5=127.0.0.1:3, 6=127.0.0.1:4"
+    settings = read_options({"peers": peers, "controllers": peers}, variables, "kv-2")[0]
+    assert (settings.name, settings.listen[1], settings.controllers[2]) == ("server-1-5", 3, "127.0.0.1:3")
+    assert settings.ancestors.is_near(given) and settings.lowest_incarnation(6) <= given
+    raft_replica.create_peer(replace(settings, incarnations={5: given}), recover_to=LogId(2, 9))
+    assert as_on_disk(settings).incarnation == given
+    with pytest.raises(StoreError, match="two groups"):
+        as_on_disk(read_options({"peers": peers, "incarnations": "1,2,3,3"}, variables, "kv-2")[0])
+
+
 def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None:
     assert not [row for row in KEYS[File.OPTIONS] if re.search(r"_PORT(_|$)|_SERVICE_HOST$", variable_name(row.key))]
 
@@ -78,6 +97,12 @@ def test_no_variable_looks_like_one_that_kubernetes_sets_for_a_service() -> None
         ({"peer": ""}, """the host's name "kv" does not end with -NUMBER"""),
         ({"peer": "3"}, "has 3 addresses, and so none for peer 3"),
         ({"peers": "a:1,a:1"}, "two peers have the same address"),
+        ({"peers": "a:1,0=b:1"}, "has two addresses for peer 0"),
+        ({"peers": "a:1,5=b:1", "found": "group"}, "a new group has the peers 0, 1 and so on"),
+        ({"limits": "clients_max=2000"}, "SHARDKV_LIMITS): clients_max must be 0..959 (below connections_max)"),
+        ({"limits": "clients_max"}, "clients_max: must be an integer"),
+        ({"limits": "client_max=5"}, "--limits (or SHARDKV_LIMITS): client_max"),
+        ({"limits": OLD.text}, "--limits (or SHARDKV_LIMITS)"),
         ({"heal": "on"}, "must be true or false"),
         ({"found": "true"}, "must be one of cluster, group"),
         ({"incarnations": "1,2"}, "must be 3 numbers"),

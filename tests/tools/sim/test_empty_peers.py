@@ -12,6 +12,8 @@ import pytest
 import trio
 
 from shardkv.errors import KvError, NoKey
+from shardkv.peer.members import change_members
+from shardkv.protocol import Method
 from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.types import LogId, Mode
 from shardkv.tools.cluster.procedures import empty_peer
@@ -211,6 +213,35 @@ def test_two_of_five_heal_at_once_though_they_are_killed_again_and_again() -> No
         assert await read(cluster) == b"kept"
 
     play(story, replicas=5)
+
+
+async def a_fourth_is_started(cluster: SimCluster) -> None:
+    """It waits, joins when it was added, and does not come back after its removal."""
+    group, host = cluster.group(1), cluster._client_host()
+    host.role = Role.ADMIN
+    change = partial(change_members, cluster._world.net.rpc(host), 1, group._addresses, deadline_s=10)
+    group.names[3], group._incarnations[3] = "server-1-3", 1
+
+    async def waits(why: str) -> None:
+        async with emptied(group, [3], found="cluster", heal=True):
+            await trio.sleep(2)
+            assert 3 not in group.peers, "it has made a disk"
+            health = await status(cluster, group._addresses)
+            assert why in health.empty["server-1-3"] and health.groups[1].voters == {0, 1, 2} and health.is_fine()
+
+    await waits("run `shardkv peer add server-1-3 --address ")
+    await change(Method.PEER_ADD, [3, 77])
+    await group._start_empty(3)
+    await cluster._world._until(lambda: group.peers[0].node.core.state.committed_membership.is_voter(3), 0.1)
+    assert group._incarnations[3] == 77
+    group.crash(3)
+    await change(Method.PEER_REMOVE, [3])
+    await waits("was removed, and no number is used twice")
+
+
+@pytest.mark.slow
+def test_an_empty_peer_joins_only_after_it_was_added() -> None:
+    play(a_fourth_is_started)
 
 
 async def only_one_has_the_write(cluster: SimCluster) -> None:

@@ -64,7 +64,7 @@ def as_on_disk(settings: PeerSettings) -> PeerSettings:
     if own is None or own == settings.incarnation:
         return settings
     refuse_old_peer(settings.directory)  # its migration gives it the incarnation
-    if own < settings.incarnation or (settings.gid and own - settings.incarnation >= NEAR):
+    if not settings.may_have(own) and (settings.gid or own < settings.incarnation):
         raise CannotOpen(_other_disk_text(settings, own))
     return replace(settings, incarnations={**settings.incarnations, settings.peer: own})
 

@@ -7,7 +7,7 @@ sets others that begin alike, for each service.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
@@ -15,12 +15,13 @@ from typing import Any
 
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.access import Token
-from shardkv.raftlog.net.address import parse_address
+from shardkv.raftlog.net.address import Address, parse_address
 from shardkv.tools.cluster.files.peer_file import settings_of
 from shardkv.tools.cluster.files.setting_table import (
     BOOLEAN,
     INCARNATIONS,
     KEYS,
+    LIMITS,
     MAX_GROUP_PEERS,
     REQUIRED,
     File,
@@ -30,8 +31,9 @@ from shardkv.tools.cluster.files.setting_table import (
     variable_name,
 )
 from shardkv.tools.cluster.files.toml_file import SettingsError, TomlTable, exposure, reading, shown
-from shardkv.user_files import TOKEN_FILE_BYTES, read_text
+from shardkv.user_files import TOKEN_FILE_BYTES, read_text, without_secrets
 
+PEER_NUMBER = re.compile(r"^\s*([0-9]{1,9})=")
 EVERYBODY = 0o004
 """A secret's file may be read by its group: that is how a pod's user gets a file that root owns."""
 
@@ -43,6 +45,18 @@ class _Options(TomlTable):
         """See `TomlTable`."""
         return SettingsError(f"{option_name(key)} (or {variable_name(key)}): {why}")
 
+    def table(self, key: str) -> TomlTable:
+        """Its errors name the option."""
+        return _Pairs(self.path, self._value(key), key)
+
+
+class _Pairs(_Options):
+    """The KEY=VALUE pairs of the option `prefix`."""
+
+    def wrong(self, key: str, why: str) -> SettingsError:
+        """See `TomlTable`."""
+        return super().wrong(self.prefix, f"{without_secrets(key)}: {why}")
+
 
 def read_options(
     given: Mapping[str, str], variables: Mapping[str, str], host_name: str
@@ -50,22 +64,20 @@ def read_options(
     """The settings, and warnings about their files. `given` has the options by their keys; they override the variables. An
     empty text counts as none. Raises `SettingsError`."""
     found = _Options(Path("options"), {})
+    texts = {row.key: given.get(row.key, variables.get(variable_name(row.key), "")) for row in KEYS[File.OPTIONS]}
     for row in KEYS[File.OPTIONS]:
-        if text := given.get(row.key, variables.get(variable_name(row.key), "")).strip():
+        if text := texts[row.key].strip():
             found.values[row.key] = _typed(row, text)
         elif row.default is REQUIRED:
             raise found.wrong(row.key, "is missing, and no settings file is named")
     values = read_fields(File.OPTIONS, found)
-    peers = dict(enumerate(map(parse_address, values.pop("peers"))))
-    if len(peers) > MAX_GROUP_PEERS:
-        raise found.wrong("peers", f"{len(peers)} peers, at most {MAX_GROUP_PEERS} are allowed")
-    if values["peer"] is None:
-        if not (number := re.search(r"-([0-9]{1,9})$", host_name.partition(".")[0])):
-            raise found.wrong("peer", f"is missing, and the host's name {shown(host_name)} does not end with -NUMBER")
-        values["peer"] = int(number[1])
-    if values["peer"] not in peers:
-        raise found.wrong("peers", f"has {len(peers)} addresses, and so none for peer {values['peer']}")
-    incarnations = values.pop("incarnations") or [_first_incarnation(values, peer) for peer in peers]
+    peers = _numbered(found, texts["peers"], values.pop("peers"))
+    if values["found"] and list(peers) != list(range(len(peers))):
+        raise found.wrong("found", "a new group has the peers 0, 1 and so on: remove this, or each N= from --peers")
+    values["peer"] = _own_number(found, values["peer"], list(peers), host_name)
+    chosen = values.pop("incarnations")
+    incarnations = chosen or [_first_incarnation(values, peer) for peer in peers]
+    values["origins"] = chosen or tuple(_first_incarnation(values, peer) for peer in range(MAX_GROUP_PEERS))
     if len(incarnations) != len(peers):
         raise found.wrong("incarnations", f"must be {len(peers)} numbers, one for each of --peers")
     secret_file, admin_file = values.pop("secret_file"), values.pop("admin_file")
@@ -75,14 +87,46 @@ def read_options(
     if secrets[0].encrypt != secrets[-1].encrypt:
         raise SettingsError(f"{secret_file}: both secrets must have the same word before their digits, or none")
     values["secret"] = replace(secrets[0], second=b"".join(one.secret for one in secrets[1:]))
-    settings = settings_of(found, {**values, "admin": admin.verifier}, peers, dict(enumerate(incarnations)))
+    settings = settings_of(
+        found, {**values, "admin": admin.verifier}, peers, dict(zip(peers, incarnations, strict=True))
+    )
     return settings, [exposure(file, EVERYBODY) for file in (secret_file, admin_file)]
+
+
+def _numbered(found: _Options, text: str, addresses: Sequence[str]) -> dict[int, Address]:
+    """The peers, in the order of `text`. A peer's number is its position, unless `N=` gives it another."""
+    if len(addresses) > MAX_GROUP_PEERS:
+        raise found.wrong("peers", f"{len(addresses)} peers, at most {MAX_GROUP_PEERS} are allowed")
+    peers: dict[int, Address] = {}
+    for position, (part, address) in enumerate(zip(text.split(","), addresses, strict=False)):
+        number = int(prefix[1]) if (prefix := PEER_NUMBER.match(part)) else position
+        if number in peers:
+            raise found.wrong("peers", f"has two addresses for peer {number}")
+        peers[number] = parse_address(address)
+    return peers
+
+
+def _own_number(found: _Options, peer: int | None, numbers: Sequence[int], host_name: str) -> int:
+    """The host's name ends with a position in the list: Kubernetes reuses those, but a group never reuses a number."""
+    if peer is None:
+        if not (ending := re.search(r"-([0-9]{1,9})$", host_name.partition(".")[0])):
+            raise found.wrong("peer", f"is missing, and the host's name {shown(host_name)} does not end with -NUMBER")
+        if (peer := int(ending[1])) < len(numbers):
+            return numbers[peer]
+    elif peer in numbers:
+        return peer
+    raise found.wrong("peers", f"has {len(numbers)} addresses, and so none for peer {peer}: append its address")
 
 
 def _typed(row: Setting, text: str) -> Any:
     """The value that a file would have. What has no such form stays a text, which the row refuses."""
     if row.kind is BOOLEAN:
         return {"true": True, "1": True, "false": False, "0": False}.get(text.lower(), text)
+    if row.key in ("peers", "controllers"):  # a controller may get the same text for both
+        return ",".join(PEER_NUMBER.sub("", part) for part in text.split(","))
+    if row.kind is LIMITS:
+        pairs = (part.partition("=") for part in text.removesuffix(",").split(","))
+        return {key.strip(): _number(value.strip()) for key, _, value in pairs}
     if row.kind is INCARNATIONS:
         return [_number(part.strip()) for part in text.split(",")]
     return _number(text) if isinstance(row.kind.allowed, range) else text

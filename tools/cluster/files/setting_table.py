@@ -86,6 +86,7 @@ def _limits(found: TomlTable, key: str) -> dict[str, int]:
 
 BOOLEAN = Kind(lambda table, key: table.boolean(key, False))
 INCARNATIONS = Kind(lambda table, key: table.integers(key, 1, MAX_INCARNATION))
+LIMITS = Kind(_limits, lambda limits, folder: dict(limits))
 _ADDRESS = Kind(TomlTable.address, lambda address, folder: address_text(address))
 _ADDRESSES = Kind(TomlTable.addresses, lambda addresses, folder: list(addresses))
 _FILE = Kind(TomlTable.place, _under)
@@ -218,7 +219,7 @@ KEYS = {
         Setting("map_bytes", Kind(_map_bytes), None),
         _METRICS,
         Setting("redis", _ADDRESS, None, follows=True),
-        Setting("limits", Kind(_limits, lambda limits, folder: dict(limits)), {}),
+        Setting("limits", LIMITS, {}),
         Setting(
             "routes", Kind(TomlTable.routes, lambda routes, folder: dict(sorted(routes.items()))), {}, follows=True
         ),
@@ -238,7 +239,11 @@ KEYS = {
         _CLUSTER,
         _GID,
         Setting("peer", integer(0, MAX_PEER), None, serve="Its number.  [default: the end of the host's name, -N]"),
-        Setting("peers", _ADDRESSES, serve="The addresses of peer 0, 1 and so on of its group, with commas."),
+        Setting(
+            "peers",
+            _ADDRESSES,
+            serve="The addresses of peer 0, 1 and so on of its group, with commas. N=ADDRESS names peer N.",
+        ),
         _CONTROLLERS,
         _DATA,
         Setting("secret_file", _FILE, serve="The file with the cluster's secret; while that changes, with two."),
@@ -262,6 +267,7 @@ KEYS = {
         ),
         replace(_SHARDS, default=_SHARDS.usual, serve="The cluster's number of shards.  [default: 12]"),
         *(replace(row, serve="As in a settings file.") for row in TUNING),
+        Setting("limits", LIMITS, {}, serve="The [limits] of a settings file, as KEY=NUMBER with commas."),
     ),
 }
 """The keys of each file, in the order in which they are written."""

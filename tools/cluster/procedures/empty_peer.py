@@ -5,8 +5,9 @@ disk look the same, so it asks the others, and waits (`shardkv.peer.waiting`) un
   its disk. A shard group also needs the word of the controllers that its number is free. A controller must not be called by a
   group that has had shards, unless `ctrl renew` has chosen its incarnation. Then it is forming, as after `serve --new`.
 * **It heals**, if `heal` is set, and a majority without it has accepted a new incarnation, as for `peer replace`.
+* **It joins**, if `peer add` has made it a learner. It never adds itself.
 
-Before both it must reach itself at its own address. Or a copy of a peer's options would take its place when it restarts.
+Before each it must reach itself at its own address. Or a copy of a peer's options would take its place when it restarts.
 
 **The rule**: nothing here lets a peer vote. That is left to `shardkv.raftlog.membership`. The questions only keep `found`, if
 it was left on, from making a disk that the group would refuse, or an empty group in the place of a lost one. They cannot
@@ -29,7 +30,7 @@ from shardkv.ctrler import api
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.errors import KvError
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.members import FIND_S
+from shardkv.peer.members import FIND_S, GroupMembers, change_members, find_members
 from shardkv.peer.raft_replica import create_peer
 from shardkv.peer.replica import Event
 from shardkv.peer.settings import PeerSettings
@@ -42,7 +43,8 @@ from shardkv.raftlog.codec import CodecError, array
 from shardkv.raftlog.membership import decode_disk_ids
 from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient, TurnedAway
-from shardkv.raftlog.types import NEAR, LogId
+from shardkv.raftlog.types import LogId
+from shardkv.shell import command
 from shardkv.store.directory import make_directory
 from shardkv.store.engine import CannotOpen
 from shardkv.tools.cluster.errors import ClusterError
@@ -53,7 +55,7 @@ from shardkv.tools.cluster.remote.peer_calls import controller_client, network, 
 AGAIN_S = 0.5
 """The pause between two rounds of questions."""
 HEAL_S = 10.0
-"""How long one try to heal may take."""
+"""How long one try to heal or to join may take."""
 HEARD_S = 2.5 * ASK_S
 """Within this time, new controllers have heard of every group that runs and has had shards."""
 
@@ -113,6 +115,9 @@ async def _decide(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> t
     await _require_own_address(rpc, settings, waiting)
     others = await _ask_others(rpc, settings)
     if FORMED in others.values():
+        group = await find_members(rpc, settings.gid, map(address_text, settings.peers.values()))
+        if group is not None and not group.membership.is_voter(settings.peer):
+            return await _join(rpc, settings, group)
         if not settings.heal:
             raise _Wait("its group exists, so its disk is lost. Put that back, or start it with --heal")
         return await _heal(rpc, settings, waiting)
@@ -189,10 +194,37 @@ async def _require_no_past(waiting: Waiting) -> None:
         raise _Wait(f"group {gid} has had shards, so the controllers are not founded again: see `shardkv status`")
 
 
+def _require_usable(settings: PeerSettings, incarnation: int) -> None:
+    """Otherwise the peer could not start from its new disk."""
+    if not settings.may_have(incarnation):
+        raise _Wait("its group was not made with these --incarnations")
+
+
+async def _join(rpc: RpcClient, settings: PeerSettings, group: GroupMembers) -> tuple[PeerSettings, LogId]:
+    """Have the group accept a learner's disk. The learner is committed, so its number is used up: the call cannot add it
+    again after a removal. The leader also refuses the call if the peer has become a voter."""
+    peer, members, address = settings.peer, group.membership, address_text(settings.peers[settings.peer])
+    if members.has_removed(peer):
+        raise _Wait(
+            f"{settings.name} was removed, and no number is used twice. Stop it, or give it an unused number in --peers, "
+            f"from {members.next_id} on: {members.next_id}={address}"
+        )
+    if (incarnation := members.incarnation_of(peer)) is None:
+        first = f"first add {peer_name(settings.gid, members.next_id)}, then " * (peer > members.next_id)
+        add = command("shardkv peer add", settings.name, address=address)
+        raise _Wait(f"it is not a member of its group yet: {first}run `{add}`")
+    _require_usable(settings, incarnation)
+    others = [at for other, at in group.addresses.items() if other != peer]
+    try:
+        at = await change_members(rpc, settings.gid, others, Method.PEER_ADD, [peer, incarnation], HEAL_S)
+    except KvError as why:
+        raise _Wait(f"it is a learner, and its group has not accepted its disk yet: {why}") from None
+    return replace(settings, incarnations={**settings.incarnations, peer: incarnation}), at
+
+
 async def _heal(rpc: RpcClient, settings: PeerSettings, waiting: Waiting) -> tuple[PeerSettings, LogId]:
     present = await with_present_members(rpc, settings, settings.controllers)
-    if not 0 <= present.incarnation - settings.incarnation < NEAR:  # it could not start from the new disk
-        raise _Wait("its group was not made with these --incarnations")
+    _require_usable(settings, present.incarnation)
     if HEALS not in waiting.why:  # or the log would get two lines for each try
         waiting.because(HEALS)
     try:

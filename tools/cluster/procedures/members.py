@@ -16,7 +16,8 @@ from pathlib import Path
 import trio
 
 from shardkv.errors import KvError, Refused, Unavailable
-from shardkv.peer.members import GroupMembers, change_members
+from shardkv.peer.members import FIND_S, GroupMembers, change_members
+from shardkv.peer.status import EmptyPeer
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
 from shardkv.protocol import Method
 from shardkv.raftlog.net.address import parse_address
@@ -188,14 +189,27 @@ async def _admit(change: _Change, found: GroupMembers) -> tuple[GroupMembers, Lo
     return await change.members(at.index), at
 
 
+async def _runs_without_files(change: _Change, address: str) -> bool:
+    """Whether the new peer waits at its address with an empty directory, or is catching up already."""
+    empty: dict[str, EmptyPeer] = {}
+    with suppress(Denied):
+        if status := (await peer_statuses(change.remote.rpc, {address: address}, FIND_S, empty=empty)).get(address):
+            return status["name"] == change.name and not settings_file(change.cluster.folder, change.name).exists()
+    if (one := empty.get(address)) is not None and (name := peer_name(one.gid, one.peer)) != change.name:
+        raise WrongCall(f"the peer at {address} is {name}, not {change.name}: {one.why}")
+    return one is not None
+
+
 async def _add_elsewhere(change: _Change, found: GroupMembers, address: str) -> None:
     folder = change.cluster.folder
-    certificates = certificates_for(folder, change.cluster.manifest, {change.name: address})
+    needs_files = not await _runs_without_files(change, address)
+    certificates = certificates_for(folder, change.cluster.manifest, {change.name: address}) if needs_files else {}
     if change.peer not in found.membership.peers:
         found, _ = await _admit(change, found)
     manifest = change.planned(found, {change.peer: address})
-    write_certificates(folder, certificates)
-    write_first_file(folder, manifest, change.gid, change.peer, found.membership.level, added=True)
+    if needs_files:
+        write_certificates(folder, certificates)
+        write_first_file(folder, manifest, change.gid, change.peer, found.membership.level, added=True)
     await change.write(manifest, found)
 
 
