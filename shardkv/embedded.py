@@ -47,6 +47,7 @@ from shardkv.raftlog.net.access import Role
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained, report
 from shardkv.raftlog.storage import format_of, mark_level
 from shardkv.replies import Reply, Versioned, decode_reply
+from shardkv.store.directory import names_in_use
 from shardkv.store.engine import CannotOpen, CorruptRecord, FormatMismatch, ReadTxn, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -73,14 +74,14 @@ def check_place(folder: Path) -> None:
         return
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a folder")
-    names = {path.name for path in folder.iterdir() if not path.name.startswith(".")}
+    names = {name for name in names_in_use(folder) if not name.startswith(".")}
     if MANIFEST_FILE in names:
         raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
     if {"log", STATE} <= names:
         raise Refused(
             f"{folder} belongs to a cluster, as one peer: give the cluster's directory to --dir or shardkv.connect"
         )
-    others = names - {STATE + TEMPORARY_SUFFIX, "lost+found"}
+    others = names - {STATE + TEMPORARY_SUFFIX}
     if others and STATE not in names:
         raise Refused(f"{folder} has other files, such as {min(others)!r:.60}: give a new folder")
 

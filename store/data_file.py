@@ -51,7 +51,7 @@ from typing import Any, BinaryIO, NamedTuple
 import lmdb
 from lmdb import verify as lmdb_verify
 
-from shardkv.store.directory import DATA_FILE, has_owner
+from shardkv.store.directory import DATA_FILE, LOCK_FILE, has_owner, inheriting_owner
 from shardkv.store.engine import CannotOpen, DamagedFile, FormatMismatch
 
 # --- the length of the file ------------------------------------------------------------------------------------------
@@ -304,7 +304,8 @@ FAILED_FILE = "commit-failed"
 def note_failure(path: Path, txnid: int) -> None:
     """Store that the commit of this transaction has failed. Raises nothing: the disk may be broken."""
     with suppress(OSError):
-        handle = os.open(path / FAILED_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        with inheriting_owner(path / FAILED_FILE):
+            handle = os.open(path / FAILED_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
         try:
             os.write(handle, b"%d\n" % txnid)
             os.fsync(handle)
@@ -331,7 +332,10 @@ def online_copy(path: Path, to: Path) -> None:
     """Copy a database while another process uses it, into the empty directory `to`. The copy is the state of the last
     commit. Raises `CannotOpen`. This process must not have the database open."""
     try:
-        with lmdb.open(bytes(path), readonly=True, lock=True, create=False, lib_version=GENERATION) as env:
+        with (
+            inheriting_owner(path / LOCK_FILE),
+            lmdb.open(bytes(path), readonly=True, lock=True, create=False, lib_version=GENERATION) as env,
+        ):
             env.copy(str(to))
     except (lmdb.Error, OSError) as error:
         raise CannotOpen(f"{path} cannot be copied: {error}") from error

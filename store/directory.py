@@ -46,7 +46,8 @@ def take_ownership(path: Path) -> int:
     """Lock the database for this process, which may then write to it. Returns the lock, for `end_ownership`. It also
     ends with the process, and a forked process does not have it. Raises `CannotOpen`, with the owner's process id, if
     another process has the lock."""
-    owner = os.open(path / OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    with inheriting_owner(path / OWNER_FILE):
+        owner = os.open(path / OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         _lock(owner)
         if not os.path.samestat(os.fstat(owner), (path / OWNER_FILE).stat()):  # it may have waited for a migration
@@ -176,12 +177,63 @@ def locked_directory(path: Path) -> Iterator[None]:
         os.close(handle)
 
 
-def make_directory(path: Path) -> None:
-    """Make a directory and its parents, if it does not exist. It is durable on return."""
+@contextmanager
+def inheriting_owner(*paths: Path, like: Path | None = None) -> Iterator[None]:
+    """If root creates these paths in this block, each gets the user and group of its directory. So a command that root runs
+    leaves nothing that a service's user cannot use. In a directory of root's, those of `like` are taken. List parents first.
+
+    What was there before is never given away, and neither is anything in a directory that all users may write."""
+    new = [] if os.geteuid() else [path for path in paths if not os.path.lexists(path)]
+    try:
+        yield
+    finally:
+        for path in new:
+            with suppress(OSError):  # it was not created, or its file system has no owners
+                if path.parent.stat().st_uid or like is not None:
+                    _give_away(path, like)
+
+
+def _give_away(path: Path, like: Path | None) -> None:
+    """The file is not opened: closing it would end LMDB's locks on it."""
+    handle = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        parent = os.fstat(handle)
+        model = parent if parent.st_uid or like is None else like.stat()
+        if model.st_uid and not model.st_mode & 0o002:
+            os.chown(path.name, model.st_uid, model.st_gid, dir_fd=handle, follow_symlinks=False)
+    finally:
+        os.close(handle)
+
+
+LEFTOVERS = (
+    *(".snapshot", ".snapshots", ".zfs", "aquota.user", "aquota.group", "System Volume Information", "$RECYCLE.BIN"),
+    *(".DS_Store", ".fseventsd", ".Spotlight-V100", ".Trash*", ".gitkeep", ".keep", ".keep_*"),
+    *(".bash*", ".profile", ".zshrc", ".*_history", ".lesshst", ".viminfo", ".cache", ".config", ".ssh", "nohup.out"),
+)
+"""Patterns for what file systems, desktops, `useradd` and shells leave in a new volume or home directory."""
+
+
+def names_in_use(directory: Path) -> list[str]:
+    """The sorted names in a directory, without `LEFTOVERS` and an empty lost+found. If there are none, it counts as
+    empty. Anything else could be a database that was renamed, or that fsck has found. Raises `OSError`."""
+    paths = (path for path in directory.iterdir() if not any(map(path.match, LEFTOVERS)))
+    return sorted(path.name for path in paths if path.name != "lost+found" or _has_entries(path))
+
+
+def _has_entries(directory: Path) -> bool:
+    try:
+        return any(directory.iterdir())
+    except OSError:  # usually only root may list it, but each directory in it adds a link
+        return directory.lstat().st_nlink > 2
+
+
+def make_directory(path: Path, *, like: Path | None = None) -> None:
+    """Make a directory and its parents, if it does not exist. It is durable on return. See `inheriting_owner`."""
     if path.is_dir():
         return
-    make_directory(path.parent)
-    path.mkdir(0o700, exist_ok=True)  # nobody else on this machine is to read a peer's data
+    make_directory(path.parent, like=like)
+    with inheriting_owner(path, like=like):
+        path.mkdir(0o700, exist_ok=True)  # nobody else on this machine is to read a peer's data
     sync_directory(path.parent)
 
 

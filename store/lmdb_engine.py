@@ -34,6 +34,7 @@ from shardkv.store.directory import (
     LOCK_FILE,
     end_ownership,
     hold_lmdb_locks,
+    inheriting_owner,
     locked_directory,
     make_directory,
     sync_directory,
@@ -342,9 +343,10 @@ class LmdbEngine:
         with _opening(path), ExitStack() as undo:
             if check:
                 check_structure(path)
-            env = lmdb.open(
-                bytes(path), readonly=True, lock=lock, create=False, max_dbs=len(tables), lib_version=GENERATION
-            )
+            with inheriting_owner(path / LOCK_FILE):
+                env = lmdb.open(
+                    bytes(path), readonly=True, lock=lock, create=False, max_dbs=len(tables), lib_version=GENERATION
+                )
             undo.callback(env.close)
             engine = cls(path, env, tables, None)
             undo.pop_all()
@@ -550,7 +552,7 @@ class LmdbEngine:
         data, copy = self.path / DATA_FILE, self.path / COPY
         SHRINK.begin.reach()
         try:
-            with copy.open("wb") as file:
+            with inheriting_owner(copy), copy.open("wb") as file:
                 self._env.copyfd(file.fileno(), compact=True)
             sync_file(copy)
         except (lmdb.Error, OSError):
@@ -599,7 +601,8 @@ def _finish_shrinking(path: Path) -> None:
 def _make(
     path: Path, tables: Sequence[str], stamp: Stamp, fill: Callable[[WriteTxn], Any], map_size_bytes: int
 ) -> None:
-    path.mkdir(0o700)  # what it holds is for nobody else on this machine
+    with inheriting_owner(path):
+        path.mkdir(0o700)  # what it holds is for nobody else on this machine
     env = _open_env(path, len(tables), map_size_bytes, create=True)
     try:
         try:
@@ -631,15 +634,16 @@ def _close_inherited(env: Any, path: Path) -> None:
 def _open_env(path: Path, tables: int, map_size_bytes: int, *, create: bool) -> Any:
     if any("\ud800" <= character <= "\udfff" for character in str(path)):  # py-lmdb would raise `UnicodeEncodeError`
         raise CannotOpen(f"{str(path)!r}: the path of a database must be valid UTF-8: use another name")
-    return lmdb.open(
-        str(path),
-        map_size=map_size_bytes,
-        max_dbs=tables,
-        max_readers=MAX_READERS,
-        lib_version=GENERATION,
-        create=create,
-        metasync=True,
-        sync=True,
-        writemap=False,
-        map_async=False,
-    )
+    with inheriting_owner(path / DATA_FILE, path / LOCK_FILE):
+        return lmdb.open(
+            str(path),
+            map_size=map_size_bytes,
+            max_dbs=tables,
+            max_readers=MAX_READERS,
+            lib_version=GENERATION,
+            create=create,
+            metasync=True,
+            sync=True,
+            writemap=False,
+            map_async=False,
+        )

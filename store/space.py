@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from shardkv.store.directory import inheriting_owner
 from shardkv.store.engine import Engine
 from shardkv.store.map_size import SETTING
 
@@ -91,7 +92,8 @@ def make_ballast(directory: Path, size_bytes: int = BALLAST_BYTES) -> bool:
         path.unlink()  # a crash came before it had its size
     if shutil.disk_usage(directory).free < 4 * size_bytes:
         return False
-    handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    with inheriting_owner(path):
+        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         os.posix_fallocate(handle, 0, size_bytes)
     except OSError:

@@ -44,6 +44,7 @@ from shardkv.peer.first_format import old_data_elsewhere
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.net.address import CannotListen, is_loopback
 from shardkv.shell import command
+from shardkv.store.directory import inheriting_owner
 from shardkv.systems import end_on_sigterm
 from shardkv.tools.cluster.files.peer_file import read_settings, refuse_other_shards
 from shardkv.tools.cluster.files.toml_file import SettingsError, exposure
@@ -216,7 +217,7 @@ def _serve(
 
     run, create = host(settings)
     from shardkv.store.engine import StoreError
-    from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing, refuse_foreign
+    from shardkv.tools.cluster.files.peer_directory import as_on_disk, refuse_existing, refuse_foreign, require_database
     from shardkv.tools.cluster.processes import data_lost_text, has_data
 
     if failpoints is not None and (wrong := _arm(failpoints, report)):
@@ -236,13 +237,15 @@ def _serve(
             trio.run(_until_told, partial(_run_by_itself, run), settings, report)
             return OK
         if new:
-            settings.directory.parent.mkdir(parents=True, exist_ok=True)
+            with inheriting_owner(*reversed(settings.directory.parents)):
+                settings.directory.parent.mkdir(parents=True, exist_ok=True)
             refuse_existing(settings)
             refuse_foreign(settings)
             create(settings)
         elif not has_data(settings.directory):
             first = f"its first start of all needs --new: `{command('shardkv serve --new', file)}`"
             return report.fail(f"{data_lost_text(settings.name, settings.directory)}; {first}", STORAGE)
+        require_database(settings)
         trio.run(_until_told, run, as_on_disk(settings), report)
     except* StoreError as group:
         code = report.fail(f"{settings.name}: {leaves(group)[0]}", STORAGE)
@@ -294,7 +297,7 @@ async def _run_by_itself(run: RunPeer, settings: PeerSettings, *, on_event: Even
     """Run a peer that gets no `--new` and no `peer replace`: see `shardkv.tools.cluster.procedures.empty_peer`."""
     import trio
 
-    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty
+    from shardkv.tools.cluster.files.peer_directory import as_on_disk, is_empty, require_database
 
     if is_empty(settings.directory):
         from shardkv.tools.cluster.procedures.empty_peer import make_disk
@@ -302,6 +305,7 @@ async def _run_by_itself(run: RunPeer, settings: PeerSettings, *, on_event: Even
         if not await make_disk(settings, on_event, stop):
             on_event({"event": "stopped"})
             return
+    require_database(settings)
     if settings.found:
         on_event({"event": "trouble", "text": STILL_FOUNDS})
     async with trio.open_nursery() as nursery:

@@ -25,6 +25,7 @@ from shardkv.raftlog.net.address import address_text, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.net.tcp_client import TcpTransport
 from shardkv.raftlog.state import CoreState
+from shardkv.store.directory import inheriting_owner
 
 FILE = "addresses"
 LOOK_S = 1.0
@@ -72,7 +73,8 @@ class AddressBook:
         rows = [[peer, settings.address_of(peer), address] for peer, address in sorted(self.peers.items())]
         with suppress(OSError):
             beside = self._file.with_suffix(".new")
-            beside.write_bytes(dumps([settings.cluster, rows, list(settings.controllers), list(self.controllers)]))
+            with inheriting_owner(beside):
+                beside.write_bytes(dumps([settings.cluster, rows, list(settings.controllers), list(self.controllers)]))
             beside.replace(self._file)
 
 

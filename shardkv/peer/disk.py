@@ -45,7 +45,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import ZERO, InitialState
 from shardkv.shell import command
 from shardkv.store.data_file import read_file_sizes
-from shardkv.store.directory import sync_directory, sync_file
+from shardkv.store.directory import inheriting_owner, sync_directory, sync_file
 from shardkv.store.engine import CannotOpen, CorruptRecord, DamagedFile, Engine, StoreError, Writer
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.map_size import map_size
@@ -114,7 +114,8 @@ def open_disk(
 
 def store_fork(directory: Path, seen: str) -> None:
     """Remember that writes may be lost (`CoreState.forked`). It is durable on return. Raises `OSError`."""
-    (directory / FORKED_FILE).write_text(f"{seen}\n")
+    with inheriting_owner(directory / FORKED_FILE):
+        (directory / FORKED_FILE).write_text(f"{seen}\n")
     sync_file(directory / FORKED_FILE)
     sync_directory(directory)
 

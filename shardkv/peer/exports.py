@@ -21,7 +21,7 @@ from typing import Any
 
 import trio
 
-from shardkv.store.directory import sync_directory
+from shardkv.store.directory import inheriting_owner, sync_directory
 
 FOLDER = "exports"
 """Inside the peer's directory."""
@@ -68,7 +68,8 @@ class ExportKeeper:
 
     async def _retain(self, applied: int) -> None:
         folder = self._directory / FOLDER
-        folder.mkdir(0o700, exist_ok=True)
+        with inheriting_owner(folder):
+            folder.mkdir(0o700, exist_ok=True)
         for leftover in (*folder.glob("*.new"), *folder.glob(UNFINISHED)):
             leftover.unlink()
         if max(kept_exports(self._directory), default=-1) < applied:

@@ -33,6 +33,7 @@ from shardkv.machine.group_machine import stored_epoch, stored_shards
 from shardkv.places import EPOCH_FILE, RETIRED_FILE
 from shardkv.protocol import MAX_EPOCH
 from shardkv.replies import decode_reply
+from shardkv.store.directory import inheriting_owner
 from shardkv.store.engine import CannotOpen, ReadTxn
 
 
@@ -132,5 +133,6 @@ class Standing:
         if self._directory is not None:
             with suppress(OSError):  # the controllers say it again
                 beside = self._directory / f"{name}.new"
-                beside.write_text(text, encoding="ascii")
+                with inheriting_owner(beside):
+                    beside.write_text(text, encoding="ascii")
                 beside.replace(self._directory / name)

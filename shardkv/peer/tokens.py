@@ -21,6 +21,7 @@ from shardkv.peer.status import UNHEARD_S
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored
 from shardkv.raftlog.net.access import TOKEN_BYTES, Access, Role
 from shardkv.replies import Reply
+from shardkv.store.directory import inheriting_owner
 
 if TYPE_CHECKING:
     from shardkv.peer.standing import Standing
@@ -130,6 +131,8 @@ class TokenWatch:
         with suppress(OSError):
             beside = self._file.with_suffix(".new")
             beside.unlink(missing_ok=True)
-            beside.touch(0o600)  # who has a verifier could play a server, and learn the token of who connects to it
+            # Who has a verifier could play a server, and learn the token of who connects to it.
+            with inheriting_owner(beside):
+                beside.touch(0o600)
             beside.write_bytes(dumps([list(grant) for grant in grants]))
             beside.replace(self._file)

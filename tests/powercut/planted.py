@@ -6,19 +6,19 @@ from tests.mutants.catalogue import MUTANTS
 from tests.mutants.planting import Edit, Mutant
 
 _ENGINE = "shardkv.store.lmdb_engine"
-_SYNCED = "        metasync=True,\n        sync=True,\n"
+_SYNCED = "            metasync=True,\n            sync=True,\n"
 _RENAMED = "            temporary.rename(path)\n"
 
 STORE = (
     Mutant(
         "commits-without-sync",
         "a commit returns while its pages are in memory only (LMDB's MDB_NOSYNC)",
-        (Edit(_ENGINE, _SYNCED, "        metasync=True,\n        sync=False,\n"),),
+        (Edit(_ENGINE, _SYNCED, "            metasync=True,\n            sync=False,\n"),),
     ),
     Mutant(
         "commits-without-metasync",
         "the pages are synced, the meta page that makes them count is not (LMDB's MDB_NOMETASYNC)",
-        (Edit(_ENGINE, _SYNCED, "        metasync=False,\n        sync=True,\n"),),
+        (Edit(_ENGINE, _SYNCED, "            metasync=False,\n            sync=True,\n"),),
     ),
     Mutant(
         "created-under-its-name",

@@ -22,7 +22,7 @@ from shardkv.peer.shard_views import rows_page
 from shardkv.raftlog import features
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import mark_level
-from shardkv.store.directory import locked_directory, make_directory, sync_directory
+from shardkv.store.directory import locked_directory, make_directory, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import check_stamp, read_stamp
@@ -71,8 +71,7 @@ def must_be_empty(folder: Path) -> None:
         return
     if not folder.is_dir():
         raise Refused(f"{folder} is a file: give the name of a new folder")
-    ours = {UNFINISHED, "lost+found"}
-    if others := sorted(path.name for path in folder.iterdir() if path.name not in ours and path.name[0] != "."):
+    if others := [name for name in names_in_use(folder) if name != UNFINISHED and name[0] != "."]:
         raise Refused(f"{folder} has {others[0]!r:.60} already: nothing is overwritten, give a new folder")
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from shardkv.places import CA_FILE, MANIFEST_FILE, SECRET_FILE, TOKEN_FILE, settings_file
+from shardkv.store.directory import inheriting_owner
 from shardkv.tools.cli.common import json_option, one_line_errors, put_out
 from shardkv.tools.cli.legacy import OPTIONS, RenamedOption
 from shardkv.tools.cluster.files.setting_table import (
@@ -148,7 +149,8 @@ def _write(folder: Path, manifest: Manifest, certificates: dict[str, str]) -> No
         for name in (*certificates, CA_FILE, SECRET_FILE, TOKEN_FILE, *peers):
             if os.path.lexists(folder / name):
                 fail(f"{folder / name} exists already: use another --out, and put your own files there later", USAGE)
-        folder.mkdir(parents=True, exist_ok=True)
+        with inheriting_owner(*reversed(folder.parents), folder):
+            folder.mkdir(parents=True, exist_ok=True)
         ignore_in_git(folder, quietly=True)
         for name, text in certificates.items():
             write_durably(folder / name, text, secret=True)

@@ -32,7 +32,7 @@ from shardkv.raftlog.net.address import is_loopback, parse_address
 from shardkv.raftlog.net.base import RpcClient
 from shardkv.raftlog.types import FIRST_LEVEL, LEVEL
 from shardkv.shell import command
-from shardkv.store.directory import sync_directory
+from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.space import BALLAST_BYTES, DISK_RESERVE_BYTES
 from shardkv.tools.cluster.errors import ClusterError, Tell, TooFewPeers, WrongCall
 from shardkv.tools.cluster.files.claim import check_found_files, ignore_in_git, refuse_other_data
@@ -257,7 +257,8 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             need_manifest(self.folder)
         elif not (self.folder / MANIFEST_FILE).exists():
             refuse_other_data(self.folder)
-        self.folder.mkdir(parents=True, exist_ok=True)
+        with inheriting_owner(*reversed(self.folder.parents), self.folder):
+            self.folder.mkdir(parents=True, exist_ok=True)
         try:
             lock = take_lock(self.folder / LOCK_FILE)
         except LockHeld:
@@ -326,9 +327,11 @@ class LocalCluster(metaclass=ABCMeta):  # noqa: B024 (for `register`)
             raise ClusterError(
                 f"{self.folder}: only {free >> 20} MiB are free on its disk; peers need {needed >> 20} MiB to accept puts"
             )
-        if any(path.name.startswith(PEER_PREFIX) and not is_vacant(path) for path in self.folder.iterdir()):
+        if taken := min((path for path in self.folder.glob(f"{PEER_PREFIX}*") if not is_vacant(path)), default=None):
+            name = f"{taken.name}/{names_in_use(taken)[0]}" if has_data(taken) else taken.name
             raise ClusterError(
-                f"{self.folder}: there are peers' files, but no cluster.toml: put it back, or use another directory"
+                f"{self.folder}: there are peers' files, such as {name!r}, but no cluster.toml: put it back, or use "
+                "another directory"
             )
         check_found_files(self.folder)
         return self._planned(layout)

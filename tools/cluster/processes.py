@@ -32,6 +32,7 @@ from typing import Any
 import trio
 
 from shardkv.places import log_file, pid_file
+from shardkv.store.directory import inheriting_owner, names_in_use
 from shardkv.systems import need_linux
 from shardkv.tools.cluster.fork_server import KEPT, PEER_MODULES, Start, fork_server
 from shardkv.tools.cluster.fork_server import ROOT as ROOT
@@ -97,7 +98,8 @@ class PeerProcess:
         """
         need_linux("starting a peer")
         for file in (self.pid_file, self.log_file):
-            file.parent.mkdir(parents=True, exist_ok=True)
+            with inheriting_owner(file.parent):
+                file.parent.mkdir(parents=True, exist_ok=True)
         while True:
             try:
                 lock = take_lock(self.pid_file)
@@ -111,7 +113,7 @@ class PeerProcess:
                 with suppress(subprocess.TimeoutExpired):
                     self.child.wait(ENDING_S)
             os.ftruncate(lock, 0)
-            with self.log_file.open("ab") as log:
+            with inheriting_owner(self.log_file), self.log_file.open("ab") as log:
                 self.log_start = log.tell()
                 if fork and not self._is_special():
                     self.child = None
@@ -302,7 +304,8 @@ def _system_call(number: int, *arguments: int) -> int:
 
 def take_lock(path: Path) -> int:
     """Lock a file for this process and those that inherit the descriptor. Returns the descriptor. Raises `LockHeld`."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    with inheriting_owner(path):
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -416,7 +419,7 @@ def _open_files(pid: int) -> set[str]:
 def has_data(directory: Path) -> bool:
     """Whether a peer's data directory exists and is not empty. What a new disk has does not count."""
     try:
-        return any(path.name != "lost+found" for path in directory.iterdir())
+        return bool(names_in_use(directory))
     except (FileNotFoundError, NotADirectoryError):
         return False
 

@@ -33,7 +33,7 @@ from shardkv.peer.first_format import WORK, is_old_peer, needs_migration
 from shardkv.places import LOGS_FOLDER, MANIFEST_FILE, TOKEN_FILE, pid_file
 from shardkv.raftlog.net.address import address_text
 from shardkv.shell import command
-from shardkv.store.directory import OWNER_FILE, sync_directory, sync_file
+from shardkv.store.directory import OWNER_FILE, inheriting_owner, sync_directory, sync_file
 from shardkv.tools.cluster.errors import ClusterError, Tell
 from shardkv.tools.cluster.files.settings import Manifest, write_manifest, write_peer_settings
 from shardkv.tools.cluster.files.toml_file import write_durably
@@ -122,7 +122,8 @@ def _prepare(folder: Path, tell: Tell, accept_loss: bool) -> None:
     _check_folder(folder, manifest, directories)
     work, new = folder / WORK, folder / WORK / "new"
     for path in (work, work / "old", new):
-        path.mkdir(0o700)
+        with inheriting_owner(path):
+            path.mkdir(0o700)
         sync_directory(path.parent)
     if manifest is not None and not (manifest.groups[0].created if manifest.local else directories):
         lines = [f"{folder}: the settings are upgraded; there was no data here"]

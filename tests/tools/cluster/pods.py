@@ -44,6 +44,9 @@ PEER_MODULES = (
     "shardkv.tools.cluster.files.peer_options",
     "shardkv.tools.cluster.procedures.empty_peer",
     "shardkv.ctrler.service",
+    "shardkv.tools.cli.cluster",
+    "shardkv.tools.cli.status",
+    "shardkv.tools.cluster.procedures.members",
 )
 """The pods' user cannot keep compiled modules. Unless these were imported before, each start would compile them."""
 INJECTED = {

@@ -218,13 +218,13 @@ async def test_a_disk_that_is_put_back_while_the_peer_waits_is_not_touched(varia
     assert len(asked) == 1 and [one.name for one in settings.directory.rglob("*")] == ["state"]
 
 
-@pytest.mark.parametrize("left", ["state", "notes.txt"])
+@pytest.mark.parametrize("left", ["state", "notes.txt", ".old", "lost+found"])
 async def test_a_directory_with_anything_in_it_is_not_healed(variables, left) -> None:
     settings = read_options({"heal": "1", "found": "group"}, variables, "kv-0")[0]
     raft_replica.create_peer(settings)
     shutil.rmtree(settings.directory / "log")
     (settings.directory / "state").rename(settings.directory / left)
     run = partial(serve._run_by_itself, serve._host(settings)[0], settings, on_event=lambda event: None)
-    with trio.fail_after(60), pytest.RaisesGroup(StoreError):
+    with trio.fail_after(60), pytest.raises(StoreError, match=f"not empty: it has .*{re.escape(left)}"):
         await run(stop=trio.Event())
     assert [one.name for one in settings.directory.iterdir()] == [left]

@@ -18,7 +18,7 @@ from shardkv.places import (
     TOKEN_FILE,
 )
 from shardkv.raftlog.net.access import Token
-from shardkv.store.directory import DATA_FILE
+from shardkv.store.directory import DATA_FILE, names_in_use
 from shardkv.tools.cluster.files.toml_file import SettingsError, reading, write_durably
 from shardkv.tools.common.failure import warn
 from shardkv.user_files import TOKEN_FILE_BYTES, read_text
@@ -70,8 +70,8 @@ def check_found_files(folder: Path) -> None:
 
 def other_files(folder: Path) -> list[str]:
     """The names of what is in the folder and is not a cluster's. Hidden files do not count."""
-    paths = folder.iterdir() if folder.is_dir() else ()
-    return sorted(path.name for path in paths if not any(map(path.match, (*OWN_NAMES, ".*", "lost+found"))))
+    names = names_in_use(folder) if folder.is_dir() else ()
+    return [name for name in names if not any(fnmatchcase(name, pattern) for pattern in (*OWN_NAMES, ".*"))]
 
 
 def ignore_in_git(folder: Path, *, quietly: bool = False) -> None:

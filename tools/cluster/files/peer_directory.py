@@ -13,7 +13,7 @@ from shardkv.peer.settings import PeerSettings
 from shardkv.places import peer_name
 from shardkv.raftlog.types import NEAR
 from shardkv.shell import command
-from shardkv.store.directory import sync_directory
+from shardkv.store.directory import inheriting_owner, names_in_use, sync_directory
 from shardkv.store.engine import CannotOpen, StoreError
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
@@ -43,8 +43,19 @@ def refuse_foreign(settings: PeerSettings) -> None:
 
 def is_empty(directory: Path) -> bool:
     """Whether it is missing, or has only what a new file system has, and a log/ that was not finished."""
-    names = {one.name for one in directory.iterdir()} if directory.exists() else set()
-    return names <= {"lost+found", f"log{TEMPORARY_SUFFIX}"}
+    return not directory.exists() or set(names_in_use(directory)) <= {f"log{TEMPORARY_SUFFIX}"}
+
+
+def require_database(settings: PeerSettings) -> None:
+    """For a directory that is not empty: raise `CannotOpen`, naming what it has, if the peer's database is missing."""
+    directory, database = settings.directory, "state" if settings.is_kvsrv else "log"
+    if not (directory / database).is_dir():
+        names = ["files in lost+found" if name == "lost+found" else repr(name) for name in names_in_use(directory)]
+        listed = ", ".join(names[:5]) + f" and {len(names) - 5} more" * (len(names) > 5)
+        raise CannotOpen(
+            f"{directory / database}/ does not exist, but {directory} is not empty: it has {listed}. Put the peer's data "
+            "back as it was. If the peer is new, or its data is lost, move these away and start it again"
+        )
 
 
 def own_incarnation(settings: PeerSettings) -> int | None:
@@ -106,6 +117,8 @@ def aside_place(directory: Path) -> Path:
     `CannotOpen` if something else than older data is there."""
     stays = directory.is_symlink() or os.path.ismount(directory) or not _is_all_own(directory)
     stays = stays or not os.access(directory.parent, os.W_OK)
+    if not stays and os.geteuid() == 0 and directory.exists():  # a new directory would have another owner
+        stays = directory.stat().st_uid not in (0, directory.parent.stat().st_uid)
     place = directory / INSIDE if stays else directory.with_name(directory.name + REPLACED)
     if os.path.lexists(place) and (place.is_symlink() or not place.is_dir() or not _is_all_own(place)):
         raise CannotOpen(f"{place} is not the old data of a peer: move it away")
@@ -124,7 +137,8 @@ def set_aside(directory: Path) -> None:
     if place.parent != directory:
         directory.rename(place)
     else:
-        place.mkdir(0o700)
+        with inheriting_owner(place):
+            place.mkdir(0o700)
         for entry in entries:
             entry.rename(place / entry.name)
         sync_directory(place)

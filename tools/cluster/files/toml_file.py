@@ -21,7 +21,7 @@ from typing import Any
 
 from shardkv.raftlog.net.access import HIDDEN, TOKEN_BYTES, Token
 from shardkv.raftlog.net.address import Address, address_list, address_text, parse_address
-from shardkv.store.directory import sync_directory
+from shardkv.store.directory import inheriting_owner, sync_directory
 from shardkv.user_files import read_toml, user_path, without_secrets
 
 SECRET_MODE = 0o600
@@ -298,7 +298,8 @@ def write_durably(path: Path, text: str, *, secret: bool = False) -> None:
     old = path.stat() if path.exists() else None
     beside = path.with_name(f".{path.name}.new")
     beside.unlink(missing_ok=True)
-    handle = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, SECRET_MODE if secret else 0o666)
+    with inheriting_owner(beside):
+        handle = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, SECRET_MODE if secret else 0o666)
     try:
         with os.fdopen(handle, "w", encoding="utf-8") as file:
             if old is not None:

@@ -30,7 +30,7 @@ from shardkv.raftlog.net.address import address_text
 from shardkv.raftlog.net.base import CallFailed, RpcClient
 from shardkv.raftlog.types import NO_MAJORITY, LogId
 from shardkv.shell import command
-from shardkv.store.directory import has_owner
+from shardkv.store.directory import has_owner, make_directory
 from shardkv.tools.cluster.errors import ClusterError, WrongCall
 from shardkv.tools.cluster.files.peer_directory import aside_place, refuse_foreign, set_aside
 from shardkv.tools.cluster.files.settings import (
@@ -166,5 +166,6 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
         manifest.write_settings(folder, gid, cluster.routes)
     else:
         write_peer_settings(folder, settings, folder)
+    make_directory(settings.directory, like=settings_file(folder, settings.name))
     (create_peer if gid else create_controller)(settings, recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from shardkv.places import MANIFEST_FILE, peer_name, settings_file, split_name
 from shardkv.shell import command
+from shardkv.store.directory import names_in_use
 from shardkv.tools.cluster.files.claim import INSIDE, REMOVED, REPLACED
 from shardkv.user_files import read_toml, without_secrets
 
@@ -211,7 +212,10 @@ def _is_named(path: Path) -> bool:
 
 
 def _is_empty(path: Path) -> bool:
-    return os.access(path, os.R_OK) and not _children(path)
+    try:
+        return not names_in_use(path)
+    except OSError:
+        return False
 
 
 def _absent(folder: ClusterFolder) -> Iterator[Path]:

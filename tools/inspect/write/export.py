@@ -33,7 +33,7 @@ from shardkv.raftlog.codec import CodecError, array, dumps, find_end, loads, unp
 from shardkv.raftlog.storage import level_of, read_applied, read_base, read_entries
 from shardkv.raftlog.types import EntryKind, Member, Membership
 from shardkv.store.data_file import GENERATION
-from shardkv.store.directory import has_owner, locked_directory, make_directory, sync_directory
+from shardkv.store.directory import has_owner, inheriting_owner, locked_directory, make_directory, sync_directory
 from shardkv.store.engine import MAX_KEY_BYTES, CannotOpen, FormatMismatch, ReadTxn, WriteTxn
 from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import FORMAT_VERSION, KEY, PLAIN_VERSION, Stamp
@@ -192,11 +192,11 @@ Record = tuple[str, bytes, bytes]
 
 @contextmanager
 def new_directory(
-    path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None
+    path: Path, *, check: bool = True, admit: Callable[[Path], None] = lambda made: None, like: Path | None = None
 ) -> Iterator[Path]:
     """A directory to fill. Without an error it is then verified, synced, and renamed to `path`; after an error
     nothing is left. Raises `CannotOpen` if `path` exists, or what was written is not fine. `admit` gets the
-    verified directory before it has its name, and may refuse it."""
+    verified directory before it has its name, and may refuse it. For `like`, see `inheriting_owner`."""
     must_be_new(path)
     try:
         make_directory(path.parent)
@@ -206,7 +206,8 @@ def new_directory(
     with locked_directory(path.parent):
         try:
             shutil.rmtree(temporary, ignore_errors=True)
-            temporary.mkdir(0o700)
+            with inheriting_owner(temporary, like=like):
+                temporary.mkdir(0o700)
             yield temporary
             if check and (findings := verify_peer(temporary).findings):
                 raise CannotOpen(f"{path} would be damaged: {'; '.join(findings[:3])}")
@@ -293,7 +294,8 @@ def export_peer(directory: Path, file: Path) -> Row:
     _must_be_intact(directory)
     temporary = file.with_name(f"{file.name}.{os.getpid()}{TEMPORARY_SUFFIX}")
     try:
-        temporary.touch(0o600, exist_ok=False)
+        with inheriting_owner(temporary):
+            temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as stream:
             with open_peer(directory) as peer, peer.view() as view:
                 halves = _halves(view)

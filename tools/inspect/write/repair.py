@@ -55,7 +55,7 @@ from shardkv.raftlog.storage import (
 )
 from shardkv.raftlog.types import ZERO, HardState, LogId, Membership, Mode
 from shardkv.store.data_file import check_meta_pages, read_file_sizes
-from shardkv.store.directory import DATA_FILE, has_owner, sync_file
+from shardkv.store.directory import DATA_FILE, has_owner, inheriting_owner, sync_file
 from shardkv.store.engine import CannotOpen, DamagedFile, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.stamp import Stamp, TooNew, read_stamp
@@ -145,7 +145,7 @@ def repair_peer(directory: Path, new: Path, unsafe: bool) -> Row:
                 raise CannotOpen(f"{directory}: {why}: to repair the rest, give --unsafe")
             summary = _summary(directory, plan, survey, losses, found)
             try:
-                _make(halves, survey, plan, new, summary)
+                _make(halves, survey, plan, new, summary, paths["log"])
             except BAD as error:
                 last_error = str(error)
                 continue
@@ -179,7 +179,8 @@ def _stamp_of(copy: Path, path: Path) -> Stamp | None:
 
 def _halves(stack: ExitStack, paths: dict[str, Path], beside: Path) -> dict[str, Half]:
     """Both environments, opened as copies that are as long as their meta pages say."""
-    beside.mkdir(0o700, parents=True, exist_ok=True)
+    with inheriting_owner(*reversed(beside.parents), beside):
+        beside.mkdir(0o700, parents=True, exist_ok=True)
     engines: dict[str, LmdbEngine] = {}
     stamps: dict[str, Stamp] = {}
     halves: dict[str, Half] = {}
@@ -356,8 +357,8 @@ def _summary(directory: Path, plan: RepairPlan, survey: Survey, losses: list[str
 # --- making ----------------------------------------------------------------------------------------------------------
 
 
-def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, summary: Row) -> None:
-    with new_directory(new, check=False) as made:
+def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, summary: Row, like: Path) -> None:
+    with new_directory(new, check=False, like=like) as made:
         log, state = halves["log"], halves["state"]
         base, _ = plan.base
         kept = _kept_log(log, base.index + 1, plan.last)
@@ -367,7 +368,8 @@ def _make(halves: dict[str, Half], survey: Survey, plan: RepairPlan, new: Path, 
         findings = verify_peer(made).findings
         if findings and not (plan.way == "drop-state" and findings == [NO_STATE]):
             raise CannotOpen(f"the result would be damaged: {findings[0]}")
-        (made / SUMMARY_FILE).write_text(json.dumps(summary, indent=2) + "\n")
+        with inheriting_owner(made / SUMMARY_FILE):
+            (made / SUMMARY_FILE).write_text(json.dumps(summary, indent=2) + "\n")
         sync_file(made / SUMMARY_FILE)
 
 

@@ -1,0 +1,105 @@
+"""Directories as machines have them: with files that the system has left, and with a service's user as their owner."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import shardkv
+from shardkv.embedded import open_folder
+from shardkv.peer.raft_replica import create_peer
+from shardkv.store.directory import inheriting_owner, make_directory
+from shardkv.tools.backup.folder import must_be_empty
+from shardkv.tools.cluster.files.claim import other_files
+from shardkv.tools.cluster.files.peer_directory import is_empty, set_aside
+from shardkv.tools.cluster.local import Layout
+from shardkv.tools.cluster.processes import has_data
+from tests.support.cli import call
+
+SERVICE = 4711, 4712
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+
+
+def run(*words: str | Path) -> None:
+    done = call(*words)
+    assert done.exit_code == 0, done.output
+
+
+def give_to_the_service(folder: Path) -> None:
+    for path in (folder, *folder.rglob("*")):
+        os.chown(path, *SERVICE)
+
+
+def of_others(folder: Path) -> list[Path]:
+    return [path for path in (folder, *folder.rglob("*")) if (path.lstat().st_uid, path.lstat().st_gid) != SERVICE]
+
+
+def test_a_new_volume_is_empty_for_peers_clusters_restores_and_stores(tmp_path: Path) -> None:
+    for name in ("lost+found", ".snapshot/hourly.0", "System Volume Information"):
+        (tmp_path / name).mkdir(parents=True)
+    for name in (".bashrc", ".ash_history", ".DS_Store", "nohup.out", "aquota.user"):
+        (tmp_path / name).touch()
+    assert is_empty(tmp_path) and not has_data(tmp_path) and not other_files(tmp_path)
+    must_be_empty(tmp_path)
+    open_folder(tmp_path).close()
+
+
+def test_what_fsck_has_found_is_not_taken_for_empty(tmp_path: Path) -> None:
+    (volume := tmp_path / "server-1-0").joinpath("lost+found", "#12").mkdir(parents=True)
+    assert not is_empty(volume) and has_data(volume)
+    for check in (must_be_empty, open_folder):
+        with pytest.raises(shardkv.Refused, match=r"lost\+found"):
+            check(volume)
+    assert "server-1-0/lost+found" in call("up", "--detach", "--dir", tmp_path).stderr
+
+
+@as_root
+def test_root_gives_away_only_what_it_has_just_created(tmp_path: Path) -> None:
+    old, link, shared = (tmp_path / name for name in ("old", "link", "shared"))
+    shared.mkdir()
+    shared.chmod(0o1777)
+    give_to_the_service(tmp_path)
+    old.touch()
+    with inheriting_owner(old, link, tmp_path / "missing"):
+        link.symlink_to(old)
+    make_directory(shared / "new")
+    assert sorted(of_others(tmp_path)) == [old, shared / "new"]
+
+
+@as_root
+def test_a_store_that_root_creates_shrinks_backs_up_and_restores(tmp_path: Path) -> None:
+    (home := tmp_path / "home").mkdir()
+    give_to_the_service(home)
+    assert open_folder(home / "a/store").shrink()
+    run("backup", tmp_path / "backup", "--dir", home / "a/store")  # this creates LMDB's lock file again
+    run("restore", tmp_path / "backup", "--folder", home / "b/store")
+    run("init", "--out", home / "c/files", "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
+    assert of_others(home) == []
+
+
+@as_root
+@pytest.mark.slow
+def test_a_peers_directory_keeps_its_owner_in_a_folder_of_root(tmp_path: Path) -> None:
+    settings = Layout().local_manifest().settings(tmp_path, 1, 0)
+    create_peer(settings)
+    give_to_the_service(settings.directory)
+    set_aside(settings.directory)
+    create_peer(settings)
+    run("inspect", "repair", settings.directory, tmp_path / "repaired")
+    assert of_others(settings.directory) == of_others(tmp_path / "repaired") == []
+
+
+@as_root
+def test_root_runs_and_heals_the_cluster_of_a_service(used_disks) -> None:
+    folder = used_disks.folder
+    for name in ("run", "logs"):
+        shutil.rmtree(folder / name, ignore_errors=True)
+    give_to_the_service(folder)
+    for line in ("up --detach", "peer kill server-2-0", "peer replace server-2-0", "token add of-root", "down"):
+        subprocess.run([sys.executable, "-m", "shardkv", *line.split(), "--dir", folder], check=True, timeout=120)
+    assert of_others(folder) == []
