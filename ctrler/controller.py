@@ -123,7 +123,8 @@ def _outcome(change: Change, decided: ShardConfig, emptied: Mapping[int, int]) -
         why = f"group {lost} has lost its data; run `{command('shardkv recover', lost)}`"
         return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: {why}")
     if change.cancelled is Cancel.SILENCE:
-        return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: a group did not accept its new shards")
+        why = "a group did not accept its new shards, for example because it was unreachable or out of space"
+        return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}: {why}")
     if change.cancelled or any(gid != NOBODY for gid, _ in stay):
         return ChangeOutcome(num, f"change {num} {WAS_CANCELLED}")
     keep = sorted({had for _, had in stay})

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 import trio
+from click.testing import CliRunner
 
 from shardkv.client.group_caller import GroupCaller
 from shardkv.ctrler import moves
@@ -16,6 +17,7 @@ from shardkv.protocol import LiveChunk
 from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
+from shardkv.tools.cli import ctrl
 from shardkv.tools.cli.change_progress import progress_bar, shard_lines
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.world import simulate
@@ -129,6 +131,13 @@ def test_the_status_has_the_phase_and_the_bytes():
     copied = [status["copies"][0][2] for status in seen]
     assert copied == sorted(copied) and 0 < copied[3] < 7900
     assert seen[0]["copies"] == [[0, "copying", 0, 7900]] and seen[-1]["copies"] == [[0, "catching up", 7900, 7900]]
+
+
+def test_the_status_does_not_advise_to_forget_a_member(monkeypatch):
+    found = {"current": 3, "next": 3, "steps": [], "trouble": "", "waiting": [], "left": {"1": 2, "2": 2}}
+    monkeypatch.setattr(ctrl, "ask_controllers", lambda *args: (found, {1: ()}))
+    said = CliRunner().invoke(ctrl.status).output
+    assert "ctrl forget 2" in said and "ctrl forget 1" not in said
 
 
 def test_the_commands_show_progress_also_for_older_controllers():

@@ -122,8 +122,8 @@ def status(folder: Path, connect: str | None, deadline: float | None, as_json: b
     for request in found["waiting"]:
         click.echo(f"  request {request.hex()} waits")
     for gid, count in found["left"].items():
-        hint = "" if gid in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
-        what = "told that they stay" if gid in members else "deleted there"
+        hint = "" if int(gid) in members else f"; if it never comes back: `{command('shardkv ctrl forget', gid)}`"
+        what = "cleaned up there" if int(gid) in members else "deleted there"
         click.echo(f"  group {gid} does not answer: {count} shards are still to be {what}{for_this_cluster(hint)}")
 
 

@@ -191,6 +191,11 @@ def test_every_command_of_a_hand_over_is_one_of_those_that_are_looked_for() -> N
     ]
 
 
+def test_a_later_page_of_a_live_copy_is_not_taken_for_its_first_rows() -> None:
+    later = LiveChunk(70, 2, b"\2" + bytes(13), b"", b"", b"")
+    assert [move.step for move in events_of(entry_of(2, 2, later))] == ["probe"]
+
+
 def test_a_kvsrv_tells_its_history_and_is_not_in_the_way_of_the_peers_that_have_logs(tmp_path: Path) -> None:
     """In a cluster with `--store kvsrv`, diff, config-history and log all have something to say."""
     machine, stamp = KvMachine(), Stamp("state", CLUSTER, 0, 0, 100)

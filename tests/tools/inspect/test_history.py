@@ -144,10 +144,11 @@ def test_a_key_is_followed_through_the_patches_of_a_live_copy(tmp_path: Path) ->
     pages = [(b"", one, b"", first), (one, two, second, b""), (two, b"\0k", gone, b"")]
     target = Made(0, log(*(p.LiveChunk(0, 2, *page) for page in pages)), 5, gid=2).write(tmp_path)
     assert [(row["text"], row["outcome"]["version_after"]) for row in told(target, "k", "--shards", 1)[0]] == [
-        ("copy shard 0 live: 1 key and 0 records of sessions (change 2)", 1),
-        ("copy shard 0 live: 1 key changed and 0 deleted meanwhile (change 2)", 2),
-        ("copy shard 0 live: 0 keys changed and 1 deleted meanwhile, up to the freeze (change 2)", 0),
+        ("copy shard 0 live: version 1 of this key, not served here yet (change 2)", 1),
+        ("copy shard 0 live: version 2 of this key, not served here yet (change 2)", 2),
+        ("copy shard 0 live: this key's removal, not served here yet (change 2)", 0),
     ]
+    assert "0 keys changed and 1 deleted meanwhile, up to the freeze" in run("log", target)[1]
 
 
 def test_a_text_and_the_binary_key_that_is_shown_like_it_are_not_mixed_up(tmp_path: Path) -> None:

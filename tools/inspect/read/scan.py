@@ -33,7 +33,7 @@ from shardkv.tools.inspect.read.readable import leader_in, members_in
 PAST = config_key(0)[: -len("0" * 15)].encode()
 """The prefix of the keys under which the controllers keep old configurations."""
 PROBE = "probe"
-"""The step of a chunk without rows, which only asks how much has arrived."""
+"""The step of a chunk without rows, which only asks how much has arrived. Also of the later pages of a live copy."""
 
 _TOLD = prefixes(lambda kind: issubclass(kind.cls, Control | ListShards))
 _MAY_TELL = re.compile(b"|".join(map(re.escape, _TOLD))).search
@@ -69,6 +69,8 @@ def _of_group(data: bytes) -> Iterator[Logged]:
         case Install(shard, num, summary):
             yield Move("install", shard, num, rows=summary.rows)
         case InstallChunk(shard, num, _, b""):
+            yield Move(PROBE, shard, num)
+        case LiveChunk(shard, num, after) if after:  # it must not pass for the first rows, if those are compacted
             yield Move(PROBE, shard, num)
         case _ if isinstance(command, Control):
             yield Move(_STEP_NAMES.get(type(command), type(command).__name__.lower()), command.shard, command.num)

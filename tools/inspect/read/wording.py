@@ -51,7 +51,7 @@ from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.machine import decode_operations
 from shardkv.raftlog.types import Entry, EntryKind, Membership
 from shardkv.shard_copy import decode_entries, is_live_position
-from shardkv.store.engine import Engine, StoreError
+from shardkv.store.engine import CorruptRecord, Engine, StoreError
 from shardkv.tools.inspect.read.readable import leader_in, members_before, members_in
 from shardkv.tools.inspect.words import Row, counted, is_text, named, quoted, safe, span
 
@@ -121,7 +121,10 @@ class Narrator:
         return _move(command) or self._fields(command)
 
     def for_key(self, command: Command | None, key: bytes) -> str | None:
-        """What a transaction of many puts, as `put_many` sends it, does to one key. None for any other command."""
+        """What a transaction of many puts, as `put_many` sends it, or a live page does to one key. None for any other
+        command."""
+        if isinstance(command, LiveChunk):
+            return _live_row(command, key)
         if not isinstance(command, Transact) or command.checks or command.otherwise or len(command.keys) <= LISTED_PUTS:
             return None
         if not all(isinstance(step, SetStep) for step in command.steps):
@@ -261,6 +264,19 @@ def _chunk(entries: bytes) -> str:
     if not names:
         return "how much has arrived?"
     return f"{counted(keys, 'key')} and {counted(len(names) - keys, 'record')} of sessions"
+
+
+def _live_row(chunk: LiveChunk, key: bytes) -> str | None:
+    from shardkv.machine.versioned import version_of
+
+    try:
+        payload = dict(decode_entries(chunk.patches) + decode_entries(chunk.entries)).get(ROW + key)
+        what = f"version {version_of(b'', key, payload)} of this key" if payload else "this key's removal"
+    except (CodecError, CorruptRecord):
+        return None
+    return (
+        None if payload is None else f"copy shard {chunk.shard} live: {what}, not served here yet (change {chunk.num})"
+    )
 
 
 def _live_chunk(chunk: LiveChunk) -> str:
