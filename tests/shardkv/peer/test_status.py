@@ -31,7 +31,7 @@ async def test_a_peer_tells_the_keys_of_the_type_and_ends_when_asked(tmp_path, s
     optional = PeerStatus.__optional_keys__ if store == "kvraft" else HostStatus.__optional_keys__
     optional -= {"refusal", "election_timeout_ms"}  # only while it is refused, and only if it is set
     assert code == Code.OK and status.keys() == PeerStatus.__required_keys__ | optional
-    assert status["port"].keys() == PortStatus.__required_keys__
+    assert status["port"].keys() == PortStatus.__annotations__.keys()
     assert decode_status(status) == status
     assert events[:2] == ["recovered", "listening"] and events[-1] == "stopped"
 

@@ -113,7 +113,7 @@ def test_the_page_has_all_names() -> None:
     documented = set(re.findall(r"\w+", shardkv.testing.__doc__ or ""))
     assert set(shardkv.testing.__all__) <= documented
     api = api_section("Tests")
-    assert sorted(re.findall(r"^\.\. auto\w+:: (\w+)", api, re.MULTILINE)) == sorted(shardkv.testing.__all__)
+    assert sorted(re.findall(r"^\.\. auto(?!method)\w+:: (\w+)", api, re.MULTILINE)) == sorted(shardkv.testing.__all__)
     counter = next(program for file, program, *_ in STEP.findall(PAGE) if file == "counter.py")
     assert counter in (EXAMPLES / "counter/counter.py").read_text()
 
