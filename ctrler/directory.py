@@ -17,7 +17,7 @@ from shardkv.ctrler.config_store import (
     pack_addresses,
     unpack_group,
 )
-from shardkv.ctrler.identities import KnownGroup, NoIdentity, shown_by_any
+from shardkv.ctrler.identities import KnownGroup, NoIdentity, identities_of, shown_by_any
 from shardkv.ctrler.moves import (
     ANSWER_S,
     ShardGroup,
@@ -148,9 +148,21 @@ class GroupDirectory:
         """Store the addresses that a join names. Call it inside `placing`."""
         # Peers that have reported themselves know their names better: members may have come and gone.
         # If they are at other addresses, they may be another group with this number.
-        if not set(addresses) <= set((await self.addresses(gid)).values()):
+        known, identity, _ = await self._read_group(gid)
+        if identity and set(addresses) < set(known.values()):
+            await self._forget_strangers(gid, known, addresses)
+        elif not set(addresses) <= set(known.values()):
             names = server_names(gid, len(addresses))
             await self._report(gid, dict(zip(names, addresses, strict=True)), False, lambda _: True)
+
+    async def _forget_strangers(self, gid: int, known: Mapping[str, str], named: Sequence[str]) -> None:
+        """While a number was free, peers of two groups may have reported under it. Forget those that the join has not
+        `named`, if they show another identity than the named ones. A peer that does not answer stays."""
+        shown = await identities_of({at: self.group_at(gid, (at,)) for at in known.values()})
+        own = {shown[at] for at in named if at in shown}
+        kept = {name: at for name, at in known.items() if at not in shown or shown[at] in own}
+        if own:
+            await self._report(gid, kept, False, lambda _: True)
 
     async def report(
         self,

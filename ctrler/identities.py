@@ -15,7 +15,7 @@ From level 6 on a group has an *identity*: a random number in its state. The con
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from math import inf
 from typing import Any
@@ -55,6 +55,22 @@ async def shown_by_any(peers: Iterable[ShardGroup], identity: int) -> bool:
         for peer in peers:
             nursery.start_soon(ask, peer)
     return bool(found)
+
+
+async def identities_of(peers: Mapping[str, ShardGroup]) -> dict[str, int]:
+    """The identity that each of these peers shows, 0 if it has none. Those that do not answer are left out."""
+    found = {}
+
+    async def ask(address: str) -> None:
+        with suppress(Unavailable, Refused):
+            match await peers[address].call(Method.IDENTITY, [], deadline_s=ANSWER_S):
+                case [Code.OK, int(identity)]:
+                    found[address] = identity
+
+    async with trio.open_nursery() as nursery:
+        for address in peers:
+            nursery.start_soon(ask, address)
+    return found
 
 
 class KnownGroup(GroupInEpoch):
