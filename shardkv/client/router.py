@@ -367,7 +367,8 @@ class Router:
         """The group and the address of each peer that serves shards, as far as they are known."""
         groups = {} if self._routing is None else dict(self._routing.addresses)
         callers = self._groups.copy()  # `known` adds to them in other threads
-        groups.update((gid, caller.addresses) for gid, caller in callers.items())
+        for gid, caller in callers.items():  # a caller is renewed only by a call, so the configuration may be newer
+            groups[gid] = tuple(dict.fromkeys((*caller.addresses, *groups.get(gid, ()))))
         return [(gid, address) for gid, addresses in groups.items() for address in addresses]
 
 

@@ -84,10 +84,7 @@ class Program:
         """The addresses of all controllers and other peers that its client knows."""
         router = self.kv._router
         caller: ControllerCaller = router._look.__self__  # type: ignore[union-attr]
-        found = {*caller.addresses, *(address for _, address in router.peers())}
-        if (routing := router._routing) is not None:  # it calls no group without shards, so that caller may be old
-            found.update(*(its for gid, its in routing.addresses.items() if gid not in routing.current.shards))
-        return found
+        return {*caller.addresses, *(address for _, address in router.peers())}
 
     async def run(self) -> None:
         """Work until cancelled."""
