@@ -47,7 +47,7 @@ def take_ownership(path: Path) -> int:
     ends with the process, and a forked process does not have it. Raises `CannotOpen`, with the owner's process id, if
     another process has the lock."""
     with inheriting_owner(path / OWNER_FILE):
-        owner = os.open(path / OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        owner = os.open(path / OWNER_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
     try:
         _lock(owner)
         if not os.path.samestat(os.fstat(owner), (path / OWNER_FILE).stat()):  # it may have waited for a migration
@@ -199,7 +199,7 @@ def _give_away(path: Path, like: Path | None) -> None:
     try:
         parent = os.fstat(handle)
         model = parent if parent.st_uid or like is None else like.stat()
-        if model.st_uid and not model.st_mode & 0o002:
+        if model.st_uid and not (model.st_mode | parent.st_mode) & 0o002:
             os.chown(path.name, model.st_uid, model.st_gid, dir_fd=handle, follow_symlinks=False)
     finally:
         os.close(handle)
@@ -207,7 +207,7 @@ def _give_away(path: Path, like: Path | None) -> None:
 
 LEFTOVERS = (
     *(".snapshot", ".snapshots", ".zfs", "aquota.user", "aquota.group", "System Volume Information", "$RECYCLE.BIN"),
-    *(".DS_Store", ".fseventsd", ".Spotlight-V100", ".Trash*", ".gitkeep", ".keep", ".keep_*"),
+    *(".DS_Store", ".fseventsd", ".Spotlight-V100", ".gitkeep", ".keep", ".keep_*"),
     *(".bash*", ".profile", ".zshrc", ".*_history", ".lesshst", ".viminfo", ".cache", ".config", ".ssh", "nohup.out"),
 )
 """Patterns for what file systems, desktops, `useradd` and shells leave in a new volume or home directory."""

@@ -93,7 +93,7 @@ def make_ballast(directory: Path, size_bytes: int = BALLAST_BYTES) -> bool:
     if shutil.disk_usage(directory).free < 4 * size_bytes:
         return False
     with inheriting_owner(path):
-        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
     try:
         os.posix_fallocate(handle, 0, size_bytes)
     except OSError:

@@ -24,7 +24,7 @@ from shardkv.machine.pages import ROW, Rows, checked_page
 from shardkv.machine.versioned import HASH_MODULUS, decode_row
 from shardkv.peer.tokens import Grant, checked_grants
 from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, shown
-from shardkv.store.directory import sync_directory
+from shardkv.store.directory import inheriting_owner, sync_directory
 from shardkv.store.records import u16
 from shardkv.tools.backup.frames import BadFile, FrameReader, FrameWriter, begins_with, too_new
 from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
@@ -364,7 +364,10 @@ class NewBackup:
         if not self._file.parent.is_dir():
             fail(f"{self._file}: there is no folder {self._file.parent}", USAGE)
         self._remove_leftover()
-        self.stream: IO[bytes] = io.BufferedRandom(_NamedFile(self._partial, "x+", opener=partial(os.open, mode=0o600)))
+        with inheriting_owner(self._partial):
+            self.stream: IO[bytes] = io.BufferedRandom(
+                _NamedFile(self._partial, "x+", opener=partial(os.open, mode=0o600))
+            )
         fcntl.flock(self.stream, fcntl.LOCK_EX)
         return self
 

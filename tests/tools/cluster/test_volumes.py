@@ -13,7 +13,7 @@ import pytest
 import shardkv
 from shardkv.embedded import open_folder
 from shardkv.peer.raft_replica import create_peer
-from shardkv.store.directory import inheriting_owner, make_directory
+from shardkv.store.directory import inheriting_owner, make_directory, take_ownership
 from shardkv.tools.backup.folder import must_be_empty
 from shardkv.tools.cluster.files.claim import other_files
 from shardkv.tools.cluster.files.peer_directory import is_empty, set_aside
@@ -58,6 +58,19 @@ def test_what_fsck_has_found_is_not_taken_for_empty(tmp_path: Path) -> None:
     assert "server-1-0/lost+found" in call("up", "--detach", "--dir", tmp_path).stderr
 
 
+def test_a_trash_folder_is_not_taken_for_empty(tmp_path: Path) -> None:
+    (tmp_path / ".Trash-0/files/log").mkdir(parents=True)
+    assert not is_empty(tmp_path)
+
+
+def test_the_owners_lock_is_not_written_through_a_link(tmp_path: Path) -> None:
+    (tmp_path / "other").write_text("kept")
+    (tmp_path / "owner.lock").symlink_to("other")
+    with pytest.raises(OSError, match="symbolic links"):
+        take_ownership(tmp_path)
+    assert (tmp_path / "other").read_text() == "kept"
+
+
 @as_root
 def test_root_gives_away_only_what_it_has_just_created(tmp_path: Path) -> None:
     old, link, shared = (tmp_path / name for name in ("old", "link", "shared"))
@@ -67,8 +80,11 @@ def test_root_gives_away_only_what_it_has_just_created(tmp_path: Path) -> None:
     old.touch()
     with inheriting_owner(old, link, tmp_path / "missing"):
         link.symlink_to(old)
+    os.chown(shared, 0, 0)
+    make_directory(shared / "like", like=tmp_path)
+    os.chown(shared, *SERVICE)
     make_directory(shared / "new")
-    assert sorted(of_others(tmp_path)) == [old, shared / "new"]
+    assert sorted(of_others(tmp_path)) == [old, shared / "like", shared / "new"]
 
 
 @as_root
@@ -76,8 +92,8 @@ def test_a_store_that_root_creates_shrinks_backs_up_and_restores(tmp_path: Path)
     (home := tmp_path / "home").mkdir()
     give_to_the_service(home)
     assert open_folder(home / "a/store").shrink()
-    run("backup", tmp_path / "backup", "--dir", home / "a/store")  # this creates LMDB's lock file again
-    run("restore", tmp_path / "backup", "--folder", home / "b/store")
+    run("backup", home / "backup", "--dir", home / "a/store")  # this creates LMDB's lock file again
+    run("restore", home / "backup", "--folder", home / "b/store")
     run("init", "--out", home / "c/files", "--ctrl", "127.0.0.1:1", "--group", "127.0.0.1:2")
     assert of_others(home) == []
 

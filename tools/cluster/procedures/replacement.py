@@ -166,6 +166,8 @@ def _make(cluster: LocalCluster, manifest: Manifest | None, settings: PeerSettin
         manifest.write_settings(folder, gid, cluster.routes)
     else:
         write_peer_settings(folder, settings, folder)
-    make_directory(settings.directory, like=settings_file(folder, settings.name))
+    # The owner of the settings chooses this path, and must not get a directory wherever root can make one.
+    is_inside = settings.directory.resolve().is_relative_to(folder.resolve())
+    make_directory(settings.directory, like=settings_file(folder, settings.name) if is_inside else None)
     (create_peer if gid else create_controller)(settings, recover_to=at)
     cluster.tell(f"{settings.name} has a new directory, and will recover up to {at.term}:{at.index}")
