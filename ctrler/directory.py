@@ -159,8 +159,8 @@ class GroupDirectory:
         """While a number was free, peers of two groups may have reported under it. Forget those that the join has not
         `named`, if they show another identity than the named ones. A peer that does not answer stays."""
         shown = await identities_of({at: self.group_at(gid, (at,)) for at in known.values()})
-        own = {shown[at] for at in named if at in shown}
-        kept = {name: at for name, at in known.items() if at not in shown or shown[at] in own}
+        own = {shown[at] for at in named if shown.get(at)}  # a peer without an identity may only be behind
+        kept = {name: at for name, at in known.items() if at in named or at not in shown or shown[at] in own}
         if own:
             await self._report(gid, kept, False, lambda _: True)
 

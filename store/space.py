@@ -86,10 +86,10 @@ def make_ballast(directory: Path, size_bytes: int = BALLAST_BYTES) -> bool:
     """Reserve disk space (allocated, not sparse). False if this would take a quarter of the free space or more, or if
     it failed."""
     path = directory / BALLAST_FILE
-    if path.exists():
-        if path.stat().st_size >= size_bytes:
-            return True
-        path.unlink()  # a crash came before it had its size
+    if path.exists() and path.stat().st_size >= size_bytes:
+        return True
+    if os.path.lexists(path):
+        path.unlink()  # a crash came before it had its size, or it is a dangling link
     if shutil.disk_usage(directory).free < 4 * size_bytes:
         return False
     with inheriting_owner(path):

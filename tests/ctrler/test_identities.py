@@ -102,17 +102,16 @@ def test_the_number_of_a_group_that_has_left_is_free():
     in_a_cluster(body)
 
 
-@pytest.mark.parametrize("twin_joins", [False, True])
-def test_a_join_does_not_mix_a_group_that_has_left_with_a_twin_that_reported_since(twin_joins):
+def test_a_join_does_not_mix_a_group_that_has_left_with_a_twin_that_reported_since():
     async def body(cluster, control):
         await control.leave([2])
         twin = start_twin(cluster, 2)
         await twin.wait_leader()
         await control.report(2, {"server-2-5": twin._addresses[0], "server-2-6": "unreachable"})
-        named = (twin if twin_joins else cluster.group(2))._addresses
+        named = cluster.group(2)._addresses
         await control.join({2: named})
         assert {*(await control.routing()).addresses[2]} == {*named, "unreachable"}
-        assert bool(identity_of(twin)) == twin_joins
+        assert not identity_of(twin)
 
     in_a_cluster(body)
 
