@@ -155,11 +155,11 @@ build/api/api.md: setup
 	@$(call aside,docs,-c $(PINS) $(DOCS_EXTRA))
 	$(SPHINX) -b markdown docs/api build/api
 
-api: build/api/api.md ## Write docs/api.md anew from the docstrings
-	cp $< docs/api.md
+api: build/api/api.md ## Write docs/reference/api.md anew from the docstrings
+	cp $< docs/reference/api.md
 
-docs: build/api/api.md ## Check that docs/api.md is up to date, and build all pages as a site: build/docs/index.html
-	@diff docs/api.md $< || { echo 'docs/api.md is stale: run `make api`, and commit the page' >&2; exit 1; }
+docs: build/api/api.md ## Check that docs/reference/api.md is up to date, and build all pages as a site: build/docs/index.html
+	@diff docs/reference/api.md $< || { echo 'docs/reference/api.md is stale: run `make api`, and commit the page' >&2; exit 1; }
 	$(SPHINX) -c docs . build/docs
 
 check: lint types test smoke scenarios simulate ## Lint, types, tests, scenarios and some seeds
@@ -197,7 +197,7 @@ figures: setup ## Measure all figures of the pages again, and write them there; 
 	@$(call want,aetcd,1.0)
 	$(PY) -m tests.measure.figures $(ARGS)
 
-format: setup ## Rewrite the code in the house format, and docs/commands.md from the commands' help
+format: setup ## Rewrite the code in the house format, and docs/reference/commands.md from the commands' help
 	$(PY) -m ruff format .
 	$(PY) -m ruff check --fix .
 	$(PY) -m tests.reference

@@ -1,6 +1,6 @@
 """How one shard moves from its source group to its target group.
 
-docs/protocol.md lists the commands. Here is what happens if something goes wrong.
+docs/reference/protocol.md lists the commands. Here is what happens if something goes wrong.
 
 **The rule**: each step has the number of the change, and may be repeated by several controllers at the same time. If
 a group does not answer, the controller tries again for as long as it takes. In between it reads the change from the

@@ -19,7 +19,7 @@ html_show_copyright = False
 extensions = ["myst_parser"]
 
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md"]
+include_patterns = ["*.md", "docs/*.md", "docs/*/*.md"]
 exclude_patterns = [".*", "build", "tests", "tools", "store", "raftlog", "shardkv", "ctrler", "*.egg-info"]
 
 myst_heading_anchors = 4  # as on GitHub, so that links to sections work in both places

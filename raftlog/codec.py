@@ -1,6 +1,7 @@
 """How values and messages are encoded, on the network and on disk: as CBOR arrays.
 
-docs/disk-format.md has positions, entries, memberships and the hard state, and docs/protocol.md the messages.
+docs/reference/disk-format.md has positions, entries, memberships and the hard state, and docs/reference/protocol.md the
+messages.
 
 **The rule of this module**: the decoder checks every type and every limit, and returns a complete value or raises
 `CodecError`. So nobody can harm a server with strange bytes. Bytes after the value are an error. So are features of

@@ -41,7 +41,7 @@ class NodeLimits:
     apply_s: float = 0.02
     """A turn applies no further entry after this time."""
     flush_idle_s: float = 2.0
-    """Effects are flushed after this time at the latest. docs/decisions.md says why."""
+    """Effects are flushed after this time at the latest. docs/internals/decisions.md says why."""
     snapshot_retry_s: float = 0.5
     """A chunk of a snapshot is sent again if there is no reply in this time, and no bytes move to the peer."""
     snapshot_patience_s: float = 10.0

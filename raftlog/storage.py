@@ -1,7 +1,7 @@
 """What a peer stores on disk: the reads and writes of each record of its two databases, log/ and state/.
 
-docs/disk-format.md has the tables, their records, and what a crash can leave of them. `shardkv.raftlog.codec` encodes the
-payloads, and the store adds a checksum to each.
+docs/reference/disk-format.md has the tables, their records, and what a crash can leave of them. `shardkv.raftlog.codec`
+encodes the payloads, and the store adds a checksum to each.
 
 **The rule of this module**: what must be true together is written in one transaction.
 

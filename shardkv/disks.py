@@ -1,4 +1,5 @@
-"""Read the disks of a cluster from Python: what `shardkv inspect` shows, for tests and tools. See `docs/inspect.md`.
+"""Read the disks of a cluster from Python: what `shardkv inspect` shows, for tests and tools. See
+`docs/inspecting/inspect.md`.
 
     open          opens the directory of a cluster, a peer or a folder, and returns `Disks`
     Disks         its peers, its configurations, the `Verdict` with its `Finding`s, and the `LostWrites`, each a `LostWrite`

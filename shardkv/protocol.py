@@ -1,8 +1,9 @@
 """The requests to a group's peers, and the commands in its log: their numbers and encoding.
 
-docs/protocol.md has the arguments and replies of each method and command, and the order of the commands that move a shard.
-Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and levels come from
-there. `shardkv.limits` checks their fields. `shardkv.codes` has the codes of replies, and `shardkv.replies` decodes them.
+docs/reference/protocol.md has the arguments and replies of each method and command, and the order of the commands that
+move a shard. Each command and each step of a transaction has one row in `COMMANDS` or `STEPS`; encoding, decoding and
+levels come from there. `shardkv.limits` checks their fields. `shardkv.codes` has the codes of replies, and
+`shardkv.replies` decodes them.
 
 **The rule**: the log stores commands as they were sent, and they are applied for ever. So a new command or field needs a new
 level (`shardkv.raftlog.levels`). A new method does not, but peers of earlier releases refuse it, as 0.1.0 refuses CHANGES

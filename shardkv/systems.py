@@ -1,4 +1,4 @@
-"""What needs Linux says so. The client and the folder store do not need it; docs/systems.md has the list."""
+"""What needs Linux says so. The client and the folder store do not need it; docs/operating/systems.md has the list."""
 
 import os
 import sys

@@ -1,6 +1,6 @@
 """Test your own programs under crashes and network failures, with pytest.
 
-`docs/testing.md` says which tool is for what, and names the pages that lead from the installation to the first tests.
+`docs/testing/testing.md` says which tool is for what, and names the pages that lead from the installation to the first tests.
 
 The fixtures are there as soon as shardkv is installed, without an import:
 
@@ -32,7 +32,7 @@ In a simulated cluster, a `SimWorld` (the functions also work in a `World`):
     NetConditions, DiskConditions    how slow and unreliable the network and the disks are
 
 Both kinds of cluster have `leader`, `kill`, `crash_at`, `start`, `disk`, `snapshot` and `stored_config`
-(`docs/crash-points.md`). They raise:
+(`docs/testing/crash-points.md`). They raise:
 
     ClusterError       there is no such peer or point, or the cluster is not in the state that the call needs
     ProcessError       a real process did not start, or did not end

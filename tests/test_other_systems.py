@@ -1,4 +1,4 @@
-"""What docs/systems.md says of other systems, in a Python that lacks their missing names."""
+"""What docs/operating/systems.md says of other systems, in a Python that lacks their missing names."""
 
 import subprocess
 import sys

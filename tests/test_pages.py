@@ -23,7 +23,7 @@ from shardkv.tools.cluster.processes import free_ports
 from tests.reference.pages import api_section
 from tests.support.pages import ROOT, SAVED, Shell, commands, parse
 
-PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").glob("*.md"))}
+PAGES = {page.name: page.read_text(encoding="utf-8") for page in sorted((ROOT / "docs").rglob("*.md"))}
 BLOCK = re.compile(r"^```(\S*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 SAVED_AS = re.compile(r"Save it as `(\S+)`:\n\n\Z")
 CODE = re.compile(r"  # (?:fails|exit code (\d))")
@@ -31,7 +31,7 @@ CODE = re.compile(r"  # (?:fails|exit code (\d))")
 ELSEWHERE = {
     "simulated-network.md": "tests/tools/simnet/test_page.py",
     "simulated-disks.md": "tests/tools/simnet/test_page.py",
-    "testing-your-own.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
+    "testing-with-shardkv.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
     "redis.md": "tests/tools/cluster/test_redis_programs.py",
 }
@@ -40,14 +40,14 @@ ELSEWHERE = {
 STORIES = ("what-happened.md",)
 """Pages on simulated accidents, which are the same each time: what the commands say is compared, too."""
 
-CLUSTER = ("inspect.md", "healing.md", "backup.md", "moving-shards.md")
+CLUSTER = ("inspect.md", "disk-failure.md", "backup.md", "moving-shards.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
 NEEDS = {"powercut.md": "strace", "testing-servers.md": "strace"}
 """Pages that need a program which may be missing."""
 
 OWN_ADDRESSES = (
-    "recovery.md",
+    "quorum-loss.md",
     "deploying.md",
 )
 """Pages that make a cluster at addresses which they name. It gets ports that are free."""
@@ -180,7 +180,7 @@ def test_the_api_page_has_every_name_of_the_client() -> None:
 
 
 def sections() -> list[tuple[str, str]]:
-    """Each accident is a story of its own; docs/inspect.md uses one until its section on running peers."""
+    """Each accident is a story of its own; docs/inspecting/inspect.md uses one until its section on running peers."""
     found = [("inspect.md", PAGES["inspect.md"].partition("\n## Running peers")[0])]
     return found + [
         (text.splitlines()[0], text) for text in PAGES["what-happened.md"].split("\n## ")[1:] if "```" in text

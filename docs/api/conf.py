@@ -1,4 +1,4 @@
-"""Sphinx makes docs/api.md from the docstrings that api.rst lists: `make api`."""
+"""Sphinx makes docs/reference/api.md from the docstrings that api.rst lists: `make api`."""
 
 from __future__ import annotations
 

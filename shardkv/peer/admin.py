@@ -1,6 +1,6 @@
 """The calls about a peer itself: who it is, how it is, and what an operator can ask of it.
 
-docs/protocol.md has the calls, and `shardkv.peer.status` the keys of the status.
+docs/reference/protocol.md has the calls, and `shardkv.peer.status` the keys of the status.
 """
 
 from __future__ import annotations

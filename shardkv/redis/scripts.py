@@ -94,5 +94,7 @@ def script_of(text: bytes) -> bytes:
     """The SHA-1 of a script. Raises `RedisError` if it is none of `SCRIPTS`."""
     digest = sha1(text).hexdigest().encode()
     if digest not in SCRIPTS:
-        raise RedisError("ERR this server runs no scripts, except those of the libraries that docs/redis.md names")
+        raise RedisError(
+            "ERR this server runs no scripts, except those of the libraries that docs/guide/redis.md names"
+        )
     return digest

@@ -24,7 +24,7 @@ from shardkv.tools.bench.generator import BenchError
 from shardkv.tools.bench.report import figure
 
 ROOT = Path(__file__).resolve().parents[2]
-PERFORMANCE = "docs/performance.md"
+PERFORMANCE = "docs/reference/performance.md"
 README = "README.md"
 PROGRAMS = {"python": (), "shardkv": ("-m", "shardkv")}
 """What this Python needs to be the first word of a command."""
@@ -125,7 +125,9 @@ TABLES = {
     "size": Table("shardkv bench scale --quick --parts growth --keys 10000,100000,400000 --json", size),
     "groups": Table(f"{MEASURE}many_groups 10:160 100:1600"),
     "demo": Table(
-        f"{MEASURE}demo_picture", lambda _: "![The output of shardkv demo --peers 3](demo.svg)", "docs/5d.md"
+        f"{MEASURE}demo_picture",
+        lambda _: "![The output of shardkv demo --peers 3](../demo.svg)",
+        "docs/testing/demo.md",
     ),
     "inspect": Table(f"{MEASURE}inspect_picture", page=None),
     # Last, because it takes nearly as long as all others together. It has no wall time, so other work may run meanwhile.

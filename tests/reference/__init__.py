@@ -1,1 +1,1 @@
-"""The reference pages: the program that writes docs/commands.md, and the tests that keep all of them true."""
+"""The reference pages: the program that writes docs/reference/commands.md, and the tests that keep all of them true."""

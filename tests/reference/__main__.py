@@ -1,4 +1,4 @@
-"""`python -m tests.reference` writes docs/commands.md and the list of docs/crash-points.md anew. `make format` runs it."""
+"""`python -m tests.reference` writes the page of commands and the table of crash points anew."""
 
 from tests.reference import commands_page, points_page
 

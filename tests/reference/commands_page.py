@@ -1,4 +1,4 @@
-"""docs/commands.md, made from the tree of commands and their help."""
+"""docs/reference/commands.md, made from the tree of commands and their help."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shardkv.tools.cli.common import client_options
 from shardkv.tools.cli.main import SECTIONS, cli
 from tests.surface.names import commands
 
-PAGE = Path(__file__).parents[2] / "docs" / "commands.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/commands.md"
 
 HEAD = """\
 # Commands

@@ -12,13 +12,14 @@ PAGES = {
 
 
 def section(page: str, heading: str) -> str:
-    """The text of docs/`page` from this heading to the next one."""
-    _, text = re.split(rf"^#+ {re.escape(heading)}\n", PAGES[f"docs/{page}"], flags=re.MULTILINE)
+    """The text from this heading to the next one. `page` is a file name in any folder of docs/."""
+    (whole,) = [text for name, text in PAGES.items() if name.endswith(f"/{page}")]
+    _, text = re.split(rf"^#+ {re.escape(heading)}\n", whole, flags=re.MULTILINE)
     return re.split(r"^#+ ", text, flags=re.MULTILINE)[0]
 
 
 def api_section(heading: str) -> str:
-    """What docs/api.md is made of under this heading. `make docs` checks that the page is up to date."""
+    """What docs/reference/api.md is made of under this heading. `make docs` checks that the page is up to date."""
     _, *parts = re.split(r"^(.+)\n-+\n", (ROOT / "docs/api/api.rst").read_text(encoding="utf-8"), flags=re.MULTILINE)
     return parts[parts.index(heading) + 1]
 

@@ -1,11 +1,11 @@
-"""The table at the end of docs/crash-points.md, made from the failpoints in the code."""
+"""The table at the end of docs/testing/crash-points.md, made from the failpoints in the code."""
 
 from itertools import groupby
 from pathlib import Path
 
 from shardkv.tools.harness.crash_points import points
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "crash-points.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/testing/crash-points.md"
 HEAD = "| points | the step |\n|---|---|\n"
 
 

@@ -23,15 +23,17 @@ from tests.reference import commands_page
 from tests.reference.pages import PAGES, ROOT, code, rows, section, surface
 from tests.surface.names import commands
 
-TODAY = {name: text for name, text in PAGES.items() if name not in ("CHANGELOG.md", "docs/first-release.md")}
+TODAY = {name: text for name, text in PAGES.items() if name not in ("CHANGELOG.md", "docs/operating/first-release.md")}
 """The other two also name what earlier releases had."""
 
 # --- commands --------------------------------------------------------------------------------------------------------
 
 
 def test_the_page_of_the_commands_is_up_to_date() -> None:
-    renew = "docs/commands.md is stale: run `python -m tests.reference` (or `make format`), and commit the page"
-    assert PAGES["docs/commands.md"] == commands_page.page(), renew
+    renew = (
+        "docs/reference/commands.md is stale: run `python -m tests.reference` (or `make format`), and commit the page"
+    )
+    assert PAGES["docs/reference/commands.md"] == commands_page.page(), renew
 
 
 def test_each_command_is_there_with_its_options_and_exit_codes() -> None:
@@ -44,7 +46,7 @@ def test_each_command_is_there_with_its_options_and_exit_codes() -> None:
         for fact in surface("help").get(name, []):
             if fact.startswith("exit="):
                 assert re.search(rf"(?i)exit code.*\b{fact.removeprefix('exit=')}\b", entries[name]), (name, fact)
-    assert "--retain-bases" not in PAGES["docs/commands.md"]
+    assert "--retain-bases" not in PAGES["docs/reference/commands.md"]
 
 
 def unknown_calls(text: str) -> list[str]:

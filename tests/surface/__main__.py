@@ -68,7 +68,7 @@ def main() -> int:
         end="",
     )
     if false:
-        print("This breaks programs: bring back what they used. See docs/compatibility.md.")
+        print("This breaks programs: bring back what they used. See docs/reference/compatibility.md.")
     elif new and not adds:
         print(f"If programs may rely on this for ever: python -m tests.surface {' '.join([*sys.argv[1:], '--add'])}")
     else:

@@ -141,7 +141,7 @@ def _variables(run: Runner) -> None:
     }
     run.lines += [f"variable {name}: has an effect" for name in works if works[name]]
     run.lines += ["text token add: only the token"] * works["SHARDKV_TOKEN"]
-    pages = [page.read_text(encoding="utf-8") for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"))]
+    pages = [page.read_text(encoding="utf-8") for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"))]
     helps = [f"{one.help} {[getattr(part, 'help', '') for part in one.params]}" for _, one in commands()]
     run.lines += [f"variable {name}" for name in re.findall(r"\bSHARDKV_[A-Z_]+", " ".join(pages + helps))]
     run("token list --json")

@@ -1,4 +1,5 @@
-"""The file of a backup: a header, then each shard once and in order, with its rows. docs/disk-format.md has the format.
+"""The file of a backup: a header, then each shard once and in order, with its rows. docs/reference/disk-format.md has
+the format.
 
 **The rule**: a reader checks everything: the frames, that each key is in its shard and follows the one before, and that
 the rows have the count and the hash that their peer had recorded. Keep nothing of a backup before it has been read to its

@@ -1,5 +1,5 @@
 """The frames of exports and backups. Each has a checksum that includes its offset, and the last one has the SHA-256 of
-all bytes before it. docs/disk-format.md has the layout."""
+all bytes before it. docs/reference/disk-format.md has the layout."""
 
 from __future__ import annotations
 

@@ -9,5 +9,5 @@ rounds that were played in turn, for a disk's speed varies by the hour. Loads co
     recovery     restart, catching up, moving a shard, fail-over
     scale        many groups, many keys, long logs
 
-`docs/performance.md` has the method and the results.
+`docs/reference/performance.md` has the method and the results.
 """

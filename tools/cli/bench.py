@@ -177,7 +177,7 @@ def kv(
     Example: shardkv bench kv --operations put --clients 64,512 --rounds 3
     A client is a session with one single-key request outstanding. "wire" clients are a lean load generator, as wrk is
     for HTTP; "client" clients are the Python library. If you give any of the lists, all their combinations are
-    measured, instead of the usual cases. --json: one object; its keys are in docs/performance.md.
+    measured, instead of the usual cases. --json: one object; its keys are in docs/reference/performance.md.
     """
     from dataclasses import replace
 
@@ -234,7 +234,7 @@ def controllers(
     \b
     Example: shardkv bench controllers --picture controllers.svg
     Per case the scenario 5D (seconds, RPCs, operations), and steady use: latencies of queries and of changes, and for how
-    long nobody answered. --json: one object; its keys are in docs/performance.md. Exit code 1 if a case failed.
+    long nobody answered. --json: one object; its keys are in docs/reference/performance.md. Exit code 1 if a case failed.
     """
     from shardkv.tools.bench import controllers as bench_controllers
     from shardkv.tools.bench.controllers import controllers_charts, controllers_grids
@@ -270,7 +270,7 @@ def recovery(
 
     \b
     Example: shardkv bench recovery --parts fail-over --trials 50
-    --json: one object; its keys are in docs/performance.md.
+    --json: one object; its keys are in docs/reference/performance.md.
     """
     from dataclasses import replace
 
@@ -301,7 +301,7 @@ def scale(
 
     \b
     Example: shardkv bench scale --parts idle
-    --json: one object; its keys are in docs/performance.md.
+    --json: one object; its keys are in docs/reference/performance.md.
     """
     from dataclasses import replace
 

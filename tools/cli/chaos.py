@@ -34,7 +34,7 @@ _CODES = {"passed": 0, "violation": VIOLATION, "no convergence": NO_CONVERGENCE}
 )
 @click.option("--seed", type=click.IntRange(0), help="Decides all random choices.  [default: a new one]")
 @click.option("--faults", metavar="NAME,...", help="Only these faults or kinds of faults; see --list.")
-@click.option("--system", metavar="MODULE:CLASS", help="Crash your own servers; see docs/testing-servers.md.")
+@click.option("--system", metavar="MODULE:CLASS", help="Crash your own servers; see docs/testing/testing-servers.md.")
 @click.option("--peers", type=click.IntRange(1, 9), default=3, show_default=True, help="Controller peers.")
 @click.option("--groups", type=click.IntRange(1, 20), default=2, show_default=True, help="Shard groups.")
 @click.option("--replicas", type=click.IntRange(1, 9), default=3, show_default=True, help="Peers of a shard group.")

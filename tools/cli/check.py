@@ -62,7 +62,7 @@ def check(
     steps: int,
     as_json: bool,
 ) -> None:
-    """Check whether a history of operations is linearizable, or its transactions serializable. docs/history-format.md
+    """Check whether a history of operations is linearizable, or its transactions serializable. docs/testing/history-format.md
     describes the file; - reads standard input. It may also be a history of Jepsen, as EDN or JSON, and packed with gzip.
 
     \b

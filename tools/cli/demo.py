@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from shardkv.tools.demos.demo import DemoResult
 
 PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
-"""The seconds and requests that the write-up has published (docs/5d.md), by the number of controllers."""
+"""The seconds and requests that the write-up has published (docs/testing/demo.md), by the number of controllers."""
 
 
 @click.command()
@@ -130,7 +130,9 @@ def _table(outcomes: list[DemoResult]) -> None:
     put_table(table)
     click.echo("s: from the beginning of the test, set-up included; from ready: from when every group has a leader")
     if any(outcome.peers in PUBLISHED for outcome in outcomes):
-        click.echo("published: not measured here; Go code in one process, in memory, on another machine (docs/5d.md)")
+        click.echo(
+            "published: not measured here; Go code in one process, in memory, on another machine (docs/testing/demo.md)"
+        )
     for outcome in outcomes:
         if outcome.recovered:
             peers = f"{outcome.peers} peer{'s' * (outcome.peers > 1)}"

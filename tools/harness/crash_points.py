@@ -128,7 +128,8 @@ class CrashableCluster(ABC):
     async def crash_at(
         self, name: str, point: str, *, occurrence: int = 1, limit_s: float = REACH_S
     ) -> AsyncIterator[None]:
-        """While the block runs, a peer dies as by `kill -9` when it reaches a named point; `docs/crash-points.md` lists them.
+        """While the block runs, a peer dies as by `kill -9` when it reaches a named point;
+        `docs/testing/crash-points.md` lists them.
         Leaving the block waits until that has happened, at most `limit_s`.
 
         The peer dies the `occurrence`-th time, counted from now or from its latest start. It may be down now: then `start` it
@@ -138,7 +139,7 @@ class CrashableCluster(ABC):
         self._need_peer(name)
         if point not in (known := points()):
             near = get_close_matches(str(point), known)
-            hint = f"did you mean {' or '.join(near)}?" if near else "docs/crash-points.md lists them"
+            hint = f"did you mean {' or '.join(near)}?" if near else "docs/testing/crash-points.md lists them"
             raise WrongCall(f"there is no point {point!r}: {hint}")
         if type(occurrence) is not int or not 1 <= occurrence <= OCCURRENCE_MAX:
             raise WrongCall(f"occurrence={occurrence!r}: it must be a whole number, 1..{OCCURRENCE_MAX}")

@@ -1,4 +1,4 @@
-"""The pytest plugin. `docs/testing-your-own.md` shows its use.
+"""The pytest plugin. `docs/testing/testing-with-shardkv.md` shows its use.
 
     world             a simulated network for any Trio program
     shardkv_sim       runs an async function in a simulated world, in virtual time, from a seed

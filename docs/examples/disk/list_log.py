@@ -1,4 +1,4 @@
-"""List a peer's log as JSON, as docs/disk-format.md describes it: python list_log.py shardkv-data/server-1-0"""
+"""List a peer's log as JSON, as docs/reference/disk-format.md describes it: python list_log.py shardkv-data/server-1-0"""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""Every program of docs/client.md and of docs/examples/client is run, as a user would run it."""
+"""Every program of docs/guide/client.md and of docs/examples/client is run, as a user would run it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run(*command: str | Path) -> str:
 
 @pytest.mark.slow
 def test_the_programs_on_the_page(cluster: Cluster) -> None:
-    on_trio, blocking, *_ = blocks((ROOT / "docs/client.md").read_text(), "python")
+    on_trio, blocking, *_ = blocks((ROOT / "docs/guide/client.md").read_text(), "python")
     both = f"async def main():\n{indent(on_trio, '    ')}\ntrio.run(main)\nasyncio.run(main())\n{blocking}"
     said = run("-c", f"import asyncio, shardkv, trio\n{both}".replace("127.0.0.1:7000", cluster.address))
     assert said.splitlines() == ["b'job' b'running' 2", "b'job' b'running' 4", "b'job' b'queued' 5"]
@@ -49,7 +49,7 @@ def test_the_programs_on_the_page(cluster: Cluster) -> None:
 @pytest.mark.slow
 def test_the_other_calls_on_the_page(cluster: Cluster) -> None:
     """On Trio and on asyncio: expiry, a transaction that succeeds once, a watch of one change, a lock."""
-    _, _, expiry, transaction, watch, lock = blocks((ROOT / "docs/client.md").read_text(), "python")
+    _, _, expiry, transaction, watch, lock = blocks((ROOT / "docs/guide/client.md").read_text(), "python")
     import_txn, transaction = transaction.split("\n", 1)
     steps = ('await kv.put("{order7}state", b"open")', expiry, transaction, transaction, f"{watch}    break", lock)
     body = indent("\n".join(steps), " " * 8)

@@ -1,6 +1,6 @@
 """Sends the same random commands to our port and to Debian's redis-server, and compares the replies.
 
-A difference passes only if "What is different" in docs/redis.md lists it. Each such place here quotes its entry.
+A difference passes only if "What is different" in docs/guide/redis.md lists it. Each such place here quotes its entry.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from tests.support.pages import ROOT
 
 pytestmark = pytest.mark.system
 
-PAGE = (ROOT / "docs/redis.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/guide/redis.md").read_text(encoding="utf-8")
 OTHERS = {
     "DELEX",
     "IFEQ",

@@ -146,7 +146,7 @@ COMMANDS: list[tuple[str, Any]] = [
     ("GET t", None),
     ("DEL t", 0),
     ("LPUSH l 1", "unknown command 'LPUSH', with args beginning with: 'l' '1'"),
-    ("EVAL return(1) 0 x", "this server runs no scripts, except those of the libraries that docs/redis.md names"),
+    ("EVAL return(1) 0 x", "this server runs no scripts, except those of the libraries that docs/guide/redis.md names"),
     ("EXEC", "EXEC without MULTI"),
 ]
 

@@ -1,5 +1,5 @@
-"""Version 1 of a backup, written from docs/disk-format.md without the product's code. Such files are kept for years: never
-change `FILE`."""
+"""Version 1 of a backup, written from docs/reference/disk-format.md without the product's code. Such files are kept for
+years: never change `FILE`."""
 
 import io
 import struct

@@ -14,7 +14,7 @@ from tests.support.pages import parse
 @pytest.fixture
 def pages(tmp_path, monkeypatch):
     monkeypatch.setattr("os.sync", lambda: None)  # it would wait for the files of all other tests
-    (tmp_path / "docs").mkdir()
+    (tmp_path / PERFORMANCE).parent.mkdir(parents=True)
     for page in (PERFORMANCE, README):
         shutil.copy(ROOT / page, tmp_path / page)
     return tmp_path

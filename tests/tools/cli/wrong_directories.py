@@ -52,7 +52,7 @@ def calls(place):
 
 
 def exit_code(name, kind):
-    """As docs/settings.md says."""
+    """As docs/reference/settings.md says."""
     return 3 if kind == "unreadable" or name.startswith("shardkv inspect") else 2
 
 

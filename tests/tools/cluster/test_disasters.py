@@ -1,4 +1,5 @@
-"""Real processes under load lose their controllers, or two of three machines. docs/recovery.md has the procedures."""
+"""Real processes under load lose their controllers, or two of three machines. docs/operating/quorum-loss.md has the
+procedures."""
 
 from __future__ import annotations
 

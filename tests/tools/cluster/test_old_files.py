@@ -1,4 +1,5 @@
-"""The procedures of docs/deploying.md and docs/recovery.md, with a folder for each machine, and with old copies of files."""
+"""The procedures of docs/operating/deploying.md and docs/operating/quorum-loss.md, with a folder for each machine, and
+with old copies of files."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ def test_all_peers_come_to_the_same_members_and_an_option_overrides_its_variable
 
 
 def test_the_limits_of_the_page_are_accepted(variables) -> None:
-    (text,) = re.findall(r"`(connections_max=.*?)`", (ROOT / "docs/settings.md").read_text())
+    (text,) = re.findall(r"`(connections_max=.*?)`", (ROOT / "docs/reference/settings.md").read_text())
     assert read_options({}, variables | {"SHARDKV_LIMITS": text}, "kv-0")[0].limits["clients_max"] == 4096
 
 

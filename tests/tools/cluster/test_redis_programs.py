@@ -125,7 +125,7 @@ def test_real_peers_answer_as_redis_does(url: str, peer: int, tmp_path: Path) ->
 
 
 def test_the_commands_of_the_page(tmp_path: Path) -> None:
-    page = (ROOT / "docs/redis.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guide/redis.md").read_text(encoding="utf-8")
     port = str(redis_port())
     (tmp_path / "visits.py").write_text(blocks(page, "python")[0].replace("6379", port))
     shell = Shell(tmp_path)

@@ -39,7 +39,7 @@ from shardkv.tools.sim.watch import Watch
 from tests.reference.pages import api_section
 from tests.tools.installed import CHECKOUT, Install
 
-PAGE = (CHECKOUT / "docs/testing-your-own.md").read_text(encoding="utf-8")
+PAGE = (CHECKOUT / "docs/testing/testing-with-shardkv.md").read_text(encoding="utf-8")
 EXAMPLES = CHECKOUT / "docs/examples"
 
 

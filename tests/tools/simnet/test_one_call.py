@@ -70,8 +70,11 @@ def test_the_example_of_the_readme_needs_both_of_its_syncs() -> None:
 
 def test_the_report_is_that_of_the_page() -> None:
     with pytest.raises(AssertionError) as raised:
-        run_example(example("docs/crash-sweeps.md", "test_current.py"), "test_current.py")
-    assert re.sub(r"/\S+/", "/tmp/world-0lzvmx3p/", str(raised.value)) in (ROOT / "docs/crash-sweeps.md").read_text()
+        run_example(example("docs/testing/crash-sweeps.md", "test_current.py"), "test_current.py")
+    assert (
+        re.sub(r"/\S+/", "/tmp/world-0lzvmx3p/", str(raised.value))
+        in (ROOT / "docs/testing/crash-sweeps.md").read_text()
+    )
 
 
 def test_a_correct_function_passes_and_leaves_nothing_behind(temporary) -> None:

@@ -1,4 +1,5 @@
-"""docs/simulated-network.md and simulated-disks.md: a reader's files and commands in their order, and what they say."""
+"""docs/testing/simulated-network.md and simulated-disks.md: a reader's files and commands in their order, and what they
+say."""
 
 from __future__ import annotations
 
@@ -10,7 +11,7 @@ import pytest
 from tests.support.inner_pytest import run_pytest
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGE = "".join((DOCS / f"simulated-{name}.md").read_text(encoding="utf-8") for name in ("network", "disks"))
+PAGE = "".join((DOCS / f"testing/simulated-{name}.md").read_text(encoding="utf-8") for name in ("network", "disks"))
 STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 

@@ -1,4 +1,4 @@
-"""The files of a cluster, as the other tools use them. docs/settings.md has all keys.
+"""The files of a cluster, as the other tools use them. docs/reference/settings.md has all keys.
 
 There is no `__all__`, which would offer these names to programs.
 """

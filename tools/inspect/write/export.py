@@ -5,7 +5,7 @@ files grow, because it cannot reuse pages. Records are checked by their checksum
 directory is filled under a temporary name, verified and synced, and only then renamed: after a crash there is
 nothing under its name.
 
-An export is one file, written and read as a stream. docs/disk-format.md has its format.
+An export is one file, written and read as a stream. docs/reference/disk-format.md has its format.
 
 `restore_peer` creates a peer of a new cluster. The first import into a folder creates its `cluster.toml`, with a new
 cluster id and free ports of this machine, and the others add their groups. The old cluster and the new one can run
