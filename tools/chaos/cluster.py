@@ -25,8 +25,8 @@ from shardkv.tools.cluster.local import Layout, LocalCluster
 from shardkv.tools.cluster.processes import child_environment
 from shardkv.tools.cluster.remote import peer_calls
 from shardkv.tools.inspect.ask import reader
+from shardkv.tools.inspect.ask.traces import read_trace
 from shardkv.tools.inspect.judge import verdict
-from shardkv.tools.inspect.judge.timeline import read_trace
 from shardkv.tools.proxy import Proxy, behind_proxy
 
 STARTED_S = 30.0

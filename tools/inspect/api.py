@@ -20,9 +20,10 @@ from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
-from shardkv.tools.inspect.judge.timeline import configurations, one_cluster, read_trace
+from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.verdict import judge
 from shardkv.tools.inspect.words import Row
 

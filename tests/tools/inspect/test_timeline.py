@@ -15,7 +15,8 @@ import pytest
 from shardkv.protocol import Freeze
 from shardkv.raftlog.types import LogId
 from shardkv.tools.common.failure import Failure
-from shardkv.tools.inspect.judge.timeline import Configuration, PeerTrace, events
+from shardkv.tools.inspect.ask.traces import PeerTrace
+from shardkv.tools.inspect.judge.timeline import Configuration, events
 from shardkv.tools.inspect.show.shiviz import HostEvent, ordered
 from shardkv.tools.inspect.show.timeline_page import page
 from tests.tools.inspect.helpers import run

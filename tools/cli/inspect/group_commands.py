@@ -15,16 +15,9 @@ from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import paths, peer_places, places, progress_bar, show, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.reader import ask, read_each
+from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_traces
 from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
-from shardkv.tools.inspect.judge.timeline import (
-    Configuration,
-    PeerTrace,
-    ShardMove,
-    configurations,
-    events,
-    one_cluster,
-    read_traces,
-)
+from shardkv.tools.inspect.judge.timeline import Configuration, ShardMove, configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
 from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys

@@ -246,7 +246,7 @@ def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> int
 
 
 def _cluster_log(found: list[Path], gid: int | None, form: str, wanted: Row, counts: Counter[str]) -> int:
-    from shardkv.tools.inspect.judge.cluster_log import ClusterLog  # which takes long to load
+    from shardkv.tools.inspect.ask.cluster_log import ClusterLog  # which takes long to load
 
     if form == "diag":
         raise click.UsageError("--format diag needs the directory of a peer")

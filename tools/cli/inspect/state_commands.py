@@ -17,8 +17,9 @@ from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.common.failure import NEGATIVE, warn
 from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.judge.key_history import KeyHistory, Question, key_history
+from shardkv.tools.inspect.judge.key_history import key_history
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, safe
 from shardkv.tools.legacy.names import with_old_keys

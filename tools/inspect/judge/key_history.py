@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from heapq import merge
 from itertools import pairwise
 from operator import itemgetter
@@ -18,42 +18,15 @@ from pathlib import Path
 from shardkv.tools.common.failure import UNREACHABLE
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
 from shardkv.tools.inspect.ask.gather import labels_of
-from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question, peer_history
+from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.scope import scope_of
-from shardkv.tools.inspect.judge.timeline import Configuration, configurations, one_cluster, read_trace
+from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
+from shardkv.tools.inspect.judge.timeline import Configuration, configurations
 from shardkv.tools.inspect.words import Row, key_meant
 
 _PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
-
-
-@dataclass(frozen=True)
-class Question:
-    """The key, and the options of `inspect history`."""
-
-    key: bytes
-    in_hex: bool = False
-    export: Path | None = None
-    shards: int | None = None
-
-
-@dataclass
-class KeyHistory:
-    """An answer, as the objects of `inspect history --json`. `present` is the key in the stored state, and `now` after all
-    entries that are certainly committed, None if that cannot be computed. `limits` say what is not known, and `damaged`
-    that damage is among the reasons."""
-
-    head: Row
-    operations: list[Row]
-    present: Row
-    now: Row | None
-    limits: list[str] = field(default_factory=list)
-    damaged: bool = False
-
-    def rows(self) -> list[Row]:
-        """All its objects."""
-        end = {"present": self.present, "now": self.now, "limits": self.limits, "damaged": self.damaged}
-        return [self.head, *self.operations, end]
 
 
 def key_history(path: Path, question: Question) -> KeyHistory:
@@ -63,7 +36,7 @@ def key_history(path: Path, question: Question) -> KeyHistory:
 
     def answer(asked: Question) -> KeyHistory:
         if not scope.folders:
-            return _of_peer(AtHand(scope.places[0]), asked)
+            return peer_history(AtHand(scope.places[0]), asked)
         return _of_cluster(path, scope.places, [f"{lost.name} is missing or empty" for lost in scope.lost], asked)
 
     found = answer(question)
@@ -78,26 +51,6 @@ def key_history(path: Path, question: Question) -> KeyHistory:
 
 def _has_the_key(found: KeyHistory) -> bool:
     return found.present["found"] or any("num" not in row for row in found.operations)
-
-
-def _of_peer(peer: AtHand, question: Question, label: str = "") -> KeyHistory:
-    """`label` takes the place of the peer's name, if that does not tell it from a copy."""
-    options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.options(question.shards)}
-    export = None if question.export is None else str(question.export)
-    head, *rows, end = ask("history", peer.place, export=export, **options)
-    head["peer"] = label or head["peer"]
-    for row in rows:
-        fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
-        row |= {"peer": head["peer"], "committed": fate == "yes", "fate": fate}
-        if (token := row.get("token")) and row["by"].endswith(f"id {token}") and token in peer.token_names:
-            row["by"] = f"token {peer.token_names[token]}"
-    now = None
-    if not question.in_hex and key_meant(question.key) != question.key:
-        options["exact"] = True
-    with suppress(Unreadable):  # its reason is among the limits
-        (now,) = ask("get", peer.place, through_log=True, **options | peer.options(question.shards, through_log=True))
-    head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
-    return KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"])
 
 
 # --- a cluster -------------------------------------------------------------------------------------------------------
@@ -161,7 +114,9 @@ def _of_group(places: Sequence[Path], question: Question, errors: list[Unreadabl
     answers: list[KeyHistory] = []
     for place, label in labels_of(places).items():
         try:
-            answers.append(_of_peer(AtHand(place), question, label if label != place.name and place.is_dir() else ""))
+            answers.append(
+                peer_history(AtHand(place), question, label if label != place.name and place.is_dir() else "")
+            )
         except Unreadable as error:
             errors.append(error)
             continue

@@ -21,7 +21,8 @@ from itertools import pairwise
 from shardkv.places import peer_name
 from shardkv.tools.common.failure import NEGATIVE, fail
 from shardkv.tools.inspect.answers import ConfigRecord, Members, Move
-from shardkv.tools.inspect.judge.timeline import PeerTrace, entries_told, groups_of, journal_events, leaders_of
+from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
+from shardkv.tools.inspect.judge.timeline import entries_told, journal_events, leaders_of
 from shardkv.tools.inspect.words import clock
 
 PARSER = r"(?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)"

@@ -27,8 +27,9 @@ from shardkv.tools.common.page import (
 from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.entry_texts import Texts
 from shardkv.tools.inspect.ask.forks import Fork
+from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
 from shardkv.tools.inspect.commitment import Commitment, LogShape
-from shardkv.tools.inspect.judge.timeline import Configuration, Event, PeerTrace, commitment, groups_of, journal_events
+from shardkv.tools.inspect.judge.timeline import Configuration, Event, commitment, journal_events
 from shardkv.tools.inspect.words import clock, ranges, span
 
 CONFIGS_MAX = 50

@@ -12,8 +12,9 @@ from shardkv.tools.inspect.ask.entry_texts import entry_texts
 from shardkv.tools.inspect.ask.forks import forks, renewals_after
 from shardkv.tools.inspect.ask.gather import Progress
 from shardkv.tools.inspect.ask.reader import Unreadable
+from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of, read_trace
 from shardkv.tools.inspect.judge.findings import Verdict
-from shardkv.tools.inspect.judge.timeline import Event, PeerTrace, configurations, events, groups_of, read_trace
+from shardkv.tools.inspect.judge.timeline import Event, configurations, events
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.show.verdict_text import COLUMNS, HEADS, cells, details, headline, title, what_was_seen
 from shardkv.tools.inspect.words import safe

@@ -20,8 +20,8 @@ from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
 from shardkv.tools.inspect.ask.forks import Parting, Run, compared, renewals_after
 from shardkv.tools.inspect.ask.gather import commitment_of, labels_of
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines, read_each
+from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
 from shardkv.tools.inspect.commitment import Commitment
-from shardkv.tools.inspect.judge.timeline import one_cluster, read_trace
 from shardkv.tools.inspect.words import DAY_MS, Row, has_no_log
 
 

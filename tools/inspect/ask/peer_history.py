@@ -1,0 +1,60 @@
+"""Ask one peer for the history of a key. `judge.key_history` combines the answers of a cluster."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.words import Row, key_meant
+
+
+@dataclass(frozen=True)
+class Question:
+    """The key, and the options of `inspect history`."""
+
+    key: bytes
+    in_hex: bool = False
+    export: Path | None = None
+    shards: int | None = None
+
+
+@dataclass
+class KeyHistory:
+    """An answer, as the objects of `inspect history --json`. `present` is the key in the stored state, and `now` after all
+    entries that are certainly committed, None if that cannot be computed. `limits` say what is not known, and `damaged`
+    that damage is among the reasons."""
+
+    head: Row
+    operations: list[Row]
+    present: Row
+    now: Row | None
+    limits: list[str] = field(default_factory=list)
+    damaged: bool = False
+
+    def rows(self) -> list[Row]:
+        """All its objects."""
+        end = {"present": self.present, "now": self.now, "limits": self.limits, "damaged": self.damaged}
+        return [self.head, *self.operations, end]
+
+
+def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistory:
+    """`label` takes the place of the peer's name, if that does not tell it from a copy."""
+    options = {"key": question.key.hex(), "in_hex": question.in_hex, **peer.options(question.shards)}
+    export = None if question.export is None else str(question.export)
+    head, *rows, end = ask("history", peer.place, export=export, **options)
+    head["peer"] = label or head["peer"]
+    for row in rows:
+        fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
+        row |= {"peer": head["peer"], "committed": fate == "yes", "fate": fate}
+        if (token := row.get("token")) and row["by"].endswith(f"id {token}") and token in peer.token_names:
+            row["by"] = f"token {peer.token_names[token]}"
+    now = None
+    if not question.in_hex and key_meant(question.key) != question.key:
+        options["exact"] = True
+    with suppress(Unreadable):  # its reason is among the limits
+        (now,) = ask("get", peer.place, through_log=True, **options | peer.options(question.shards, through_log=True))
+    head["commit"] = max(head["commit"], min(peer.committed, head["last"]))
+    return KeyHistory(head, rows, end["present"], now, end["limits"], end["damaged"])

@@ -1,0 +1,96 @@
+"""Read what the journals and logs of peers say about the past. `judge.timeline` puts it in order."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
+from shardkv.tools.inspect.answers import (
+    ConfigRecord,
+    Logged,
+    logged,
+    typed,
+)
+from shardkv.tools.inspect.ask.last_words import Death, last_words
+from shardkv.tools.inspect.ask.reader import ask, read_each
+from shardkv.tools.inspect.words import Row
+
+
+@dataclass
+class PeerTrace:
+    """What one peer knows about the past: its `traces.heading`, and the objects of its trace by type. `told` are those
+    of log entries."""
+
+    head: Row
+    journal: list[Row] = field(default_factory=list)
+    runs: list[Row] = field(default_factory=list)
+    told: list[Logged] = field(default_factory=list)
+    stored: list[ConfigRecord] = field(default_factory=list)
+    current: list[Row] = field(default_factory=list)
+    gaps: list[Row] = field(default_factory=list)
+    deaths: Sequence[Death] = ()
+    place: Path | None = None
+
+    @property
+    def name(self) -> str:
+        """`server-<gid>-<peer>`."""
+        return str(self.head["name"])
+
+    @property
+    def gid(self) -> int:
+        """Its group."""
+        return int(self.head["gid"])
+
+    @property
+    def durable(self) -> int:
+        """The last index that the peer has stored as committed."""
+        return max(int(self.head["commit"]), int(self.head["applied"][1]))
+
+
+def read_trace(place: Path) -> PeerTrace:
+    """Raises `Unreadable`."""
+    answers = ask("trace", place)
+    trace = PeerTrace(next(answers), place=place)
+    kinds = {"journal": trace.journal, "run": trace.runs, "current": trace.current, "gap": trace.gaps}
+    words = last_words(place)
+    trace.deaths = words.deaths if words and place.name == trace.name else ()
+    for answer in answers:
+        if answer["type"] == "stored":
+            trace.stored.append(typed(ConfigRecord, answer))
+        elif found := logged(answer):
+            trace.told.append(found)
+        else:
+            kinds.get(answer["type"], []).append(answer)
+    return trace
+
+
+def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
+    """What the peers know, by group and peer, and an exit code: see `reader.read_each`. Raises `Failure` if the places
+    are of several clusters, or two of them are one peer."""
+    traces, worst = read_each(read_trace, places)
+    one_cluster([trace.head for trace in traces], USAGE)
+    for trace in (trace for trace in traces if trace.gaps):
+        more = f", and {len(trace.gaps) - 1} more gaps" * (len(trace.gaps) > 1)
+        warn(f"{trace.head['directory']}: {trace.gaps[0]['text']}{more}")
+        worst = max(worst, NEGATIVE)
+    seen: dict[tuple[int, int], PeerTrace] = {}
+    for trace in traces:
+        twin = seen.setdefault((trace.gid, trace.head["peer"]), trace)
+        if twin is not trace:
+            fail(f"{twin.head['directory']} and {trace.head['directory']} are both {trace.name}", USAGE)
+    return [seen[key] for key in sorted(seen)], worst
+
+
+def groups_of(traces: Sequence[PeerTrace]) -> list[list[PeerTrace]]:
+    """The peers of each group, in order of the groups."""
+    return [[trace for trace in traces if trace.gid == gid] for gid in sorted({trace.gid for trace in traces})]
+
+
+def one_cluster(heads: Sequence[Row], code: int) -> None:
+    """Raises `Failure` with this exit code if the peers are not of one cluster."""
+    other = next((head for head in heads if head["cluster"] != heads[0]["cluster"]), None)
+    if other is not None:
+        a, b = (f"{head['directory']} is of cluster {head['cluster'][:8]}" for head in (heads[0], other))
+        fail(f"{a}, {b}: give the peers of one cluster", code)
