@@ -25,6 +25,7 @@ from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
 
@@ -136,7 +137,7 @@ class Peer:
             raise ValueError(f"an index is 0 or more, not {index}")
         with _disk_errors():
             head = heading_of(self.directory)
-            has_log, is_controller = head["store"] != "kvsrv", _is_controller(head)
+            has_log, is_controller = head.store != "kvsrv", _is_controller(head)
             options = AtHand(self.directory).options(None, through_log=has_log)
             options |= {"prefix": "" if is_controller else prefix.hex(), "limit": sys.maxsize - 1, "in_hex": True}
             if index is None:
@@ -151,9 +152,9 @@ class Peer:
             return State(at["at"] and at["at"][1], wanted, *_configurations(values if is_controller else {}))
 
 
-def _is_controller(head: Row) -> bool:
+def _is_controller(head: PeerSummary) -> bool:
     """A folder is in group 0 too, but in no cluster."""
-    return bool(head["gid"] == 0 and head["cluster"].strip("0"))
+    return bool(head.gid == 0 and head.cluster.strip("0"))
 
 
 def _entry(row: Row, peer: AtHand) -> Entry:
@@ -236,9 +237,9 @@ class Disks:
             return lost_writes([self.directory, *map(Path, others)])
 
 
-def _peer(place: Path, head: Row) -> Peer:
-    snapshot = head["applied"][1] if head.get("applied") else None
-    return Peer(place.name, place, head["gid"], head["running"], head["term"], head["last"][1], snapshot)
+def _peer(place: Path, head: PeerSummary) -> Peer:
+    snapshot = None if head.without_state else head.applied.index
+    return Peer(place.name, place, head.gid, head.running, head.term, head.last.index, snapshot)
 
 
 def open_peer(directory: Path) -> Peer:

@@ -134,7 +134,7 @@ def newer_copies(
         is_ours = named is not None and named[0] in cluster.lost
         try:  # in another process: a damaged file that nobody has named must not end the recovery
             head = heading_of(place)
-            is_ours = head["cluster"] == cluster.id.hex() and head["gid"] in cluster.lost
+            is_ours = head.cluster == cluster.id.hex() and head.gid in cluster.lost
             found = (
                 [row for answer in ask("counts", place, shards=cluster.shards) for row in answer["changes"]]
                 if is_ours

@@ -385,7 +385,7 @@ def test_a_recovery_is_warned_of_and_named_and_no_byte_of_a_key_reaches_the_term
     history = CliRunner().invoke(inspect, ["history", str(folder), KEYS[0].decode()]).output
     assert "in the recovery of group 1: shards 0, 2 from server-1-0 up to entry" in history
 
-    cluster = Cluster(bytes.fromhex(heading_of(given)["cluster"]), SHARDS, [1])
+    cluster = Cluster(bytes.fromhex(heading_of(given).cluster), SHARDS, [1])
 
     def warnings(path: Path, beside: Path) -> list[str]:
         with ExitStack() as stack:

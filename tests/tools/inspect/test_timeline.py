@@ -19,6 +19,7 @@ from shardkv.tools.inspect.ask.traces import PeerTrace
 from shardkv.tools.inspect.judge.timeline import Configuration, events
 from shardkv.tools.inspect.show.shiviz import HostEvent, ordered
 from shardkv.tools.inspect.show.timeline_page import page
+from shardkv.tools.inspect.summary import PeerSummary
 from tests.tools.inspect.helpers import run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
 from tests.tools.inspect.small_peer import damage_record
@@ -164,7 +165,7 @@ def test_the_page_of_a_large_log_is_small() -> None:
         {"type": "journal", "time_ms": NOON_MS + n, "boot": 1, "name": name, "term": n, "peer": 0}
         for n, name in enumerate(["candidate", "leader", "vote", "follow"] * 1024)
     ]
-    trace = PeerTrace(head, journal=journal, runs=runs)
+    trace = PeerTrace(PeerSummary.from_row(head), journal=journal, runs=runs)
     shards = [1 + shard % 2 for shard in range(1000)]
     config = Configuration(1, 1, 2, "", None, None, "log", True, {}, shards)
     text = page([trace] * 3, events([trace]), [config] * 1000).html()

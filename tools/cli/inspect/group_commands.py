@@ -19,6 +19,7 @@ from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_traces
 from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
 from shardkv.tools.inspect.judge.timeline import Configuration, ShardMove, configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
+from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys
 
@@ -57,7 +58,7 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
     )
     done.findings = [found.text if found.place == group.place else f"{found.place}: {found.text}" for found in faults]
     done.fatal = done.fatal or bool(faults)
-    there = {copy.head["peer"] for copy in copies}
+    there = {copy.head.peer for copy in copies}
     done.not_compared = [peer_name(group.gid, peer) for peer in sorted(group.voters) if peer not in there]
     show([{**asdict(one), "merge": True} for one in merged], as_json, _merged_line)
     show([with_old_keys("diff", asdict(done))], as_json, lambda _: "\n".join(_summary(done, copies)))
@@ -66,31 +67,31 @@ def diff(directories: Sequence[Path], gid: int | None, merge: bool, as_json: boo
 
 def _logs(directories: Sequence[Path], gid: int | None) -> tuple[list[LogCopy], int]:
     """The logs of one group's peers, and the worst exit code of peers that cannot be read."""
-    logs: list[tuple[Path, Row, Iterator[Row]]] = []
+    logs: list[tuple[Path, PeerSummary, Iterator[Row]]] = []
 
     def read(place: Path) -> None:
         answer = ask("sketch", place)
-        head = next(answer)
-        if gid in (None, head["gid"]) and head["store"] == "kvsrv":
-            warn(has_no_log(head["directory"], bytes.fromhex(head["cluster"])))
-        elif gid in (None, head["gid"]):
+        head = PeerSummary.from_row(next(answer))
+        if gid in (None, head.gid) and head.store == "kvsrv":
+            warn(has_no_log(head.directory, bytes.fromhex(head.cluster)))
+        elif gid in (None, head.gid):
             logs.append((place, head, answer))
-            if head["gid"] == logs[0][1]["gid"]:
+            if head.gid == logs[0][1].gid:
                 return
         answer.close()  # only the readers of one group stay: a cluster may have hundreds of peers
 
     _, worst = read_each(read, directories)
     one_cluster([head for _, head, _ in logs], UNREACHABLE)
-    groups = sorted({head["gid"] for _, head, _ in logs})
+    groups = sorted({head.gid for _, head, _ in logs})
     if len(groups) > 1:
         fail(f"these are peers of the groups {', '.join(map(str, groups))}: choose one with --group", USAGE)
     if len(logs) < 2:
         if worst:
             sys.exit(worst)
         fail(f"diff needs at least two peers{'' if gid is None else f' of group {gid}'}, not {len(logs)}", USAGE)
-    names = [head["name"] for _, head, _ in logs]
+    names = [head.name for _, head, _ in logs]
     return [
-        LogCopy(head["name"] if names.count(head["name"]) == 1 else head["directory"], place, head, _rows(answer))
+        LogCopy(head.name if names.count(head.name) == 1 else head.directory, place, head, _rows(answer))
         for place, head, answer in logs
     ], worst
 

@@ -288,7 +288,7 @@ def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]
             yield "\n".join(block.get("heading", ()))
         last = block.get("shown", 0) or last
         yield screen.text(block["text"])
-    if not begun and peer.head is not None and (base := peer.head["base"][1]):
+    if not begun and peer.head is not None and (base := peer.head.base.index):
         yield f"-- entries up to {base} may be compacted"
     if peer.head is not None and last > peer.stored_commit and last > peer.committed:
         if peer.rest_is_lost:

@@ -15,13 +15,14 @@ from shardkv.places import peer_directories, split_name
 from shardkv.tools.inspect.ask.gather import commitment_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, is_address
 from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
+from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
 
-def heading_of(place: Path) -> Row:
+def heading_of(place: Path) -> PeerSummary:
     """What `info.who` says of a peer. Raises `Unreadable`."""
     (found,) = ask("heading", place)
-    return found
+    return PeerSummary.from_row(found)
 
 
 def token_names_of(controllers: Iterable[Path], cluster: str) -> dict[str, str]:
@@ -41,7 +42,7 @@ class AtHand:
     place: Path
 
     @cached_property
-    def head(self) -> Row | None:
+    def head(self) -> PeerSummary | None:
         """The peer's heading."""
         with suppress(Unreadable):
             return heading_of(self.place)
@@ -59,14 +60,14 @@ class AtHand:
         """The cluster's number of shards, None if no peer at hand says it."""
         if self.head is None:
             return None
-        if self.head["shard_count"] is not None:
-            return int(self.head["shard_count"])
+        if self.head.shard_count is not None:
+            return self.head.shard_count
         for path, gid in sorted(self._others.items(), key=lambda other: other[1] == 0):
             with suppress(Unreadable):
                 (other,) = ask("heading" if gid else "info", path)
                 config = (other.get("config_committed") or {}).get("json")
                 count = len(json.loads(config)["Shards"]) if config else other.get("shard_count")
-                if count and other["cluster"] == self.head["cluster"]:
+                if count and other["cluster"] == self.head.cluster:
                     return int(count)
         return None
 
@@ -74,14 +75,14 @@ class AtHand:
     def token_names(self) -> dict[str, str]:
         """The names of the tokens that the logs of the controllers have, by id in hex."""
         controllers = [path for path, gid in self._others.items() if gid == 0]
-        return token_names_of(controllers, self.head["cluster"]) if self.head else {}
+        return token_names_of(controllers, self.head.cluster) if self.head else {}
 
     @cached_property
     def _proof(self) -> tuple[Commitment, list[LogShape]]:
         own: list[LogShape] = []
         if self.head is None:
             return Commitment(own), own
-        cluster, gid = self.head["cluster"], self.head["gid"]
+        cluster, gid = self.head.cluster, self.head.gid
         own += commitment_of([self.place], cluster, gid).logs
         others = commitment_of([path for path, named in self._others.items() if named == gid], cluster, gid)
         return Commitment([*own, *others.logs]), own
@@ -89,12 +90,12 @@ class AtHand:
     @property
     def stored_commit(self) -> int:
         """The last index that the peer's own disk marks as committed."""
-        return 0 if self.head is None else int(max(self.head["commit"], (self.head.get("applied") or [0, 0])[1]))
+        return 0 if self.head is None else self.head.durable
 
     @property
     def committed(self) -> int:
         """The last index of the peer's log that is certainly committed."""
-        if self.head is None or self.stored_commit >= self.head["last"][1]:
+        if self.head is None or self.stored_commit >= self.head.last.index:
             return self.stored_commit
         together, own = self._proof
         return max([self.stored_commit, *map(together.through, own)])
@@ -113,7 +114,7 @@ class AtHand:
     def options(self, shards: int | None, *, through_log: bool = False) -> Row:
         """The options `shards` and `committed` for a question. `shards` is what the user has given. Only what the peer does
         not know itself is added."""
-        if self.head is not None and shards is None and self.head["gid"] and self.head["shard_count"] is None:
+        if self.head is not None and shards is None and self.head.gid and self.head.shard_count is None:
             shards = self.shards
         more = through_log and self.committed > self.stored_commit
         return {"shards": shards, **({"committed": self.committed} if more else {})}

@@ -22,6 +22,7 @@ from shardkv.tools.inspect.ask.gather import commitment_of, labels_of
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines, read_each
 from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
 from shardkv.tools.inspect.commitment import Commitment
+from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import DAY_MS, Row, has_no_log
 
 
@@ -33,17 +34,17 @@ class ClusterLog:
         found, self.worst = read_each(lambda place: (place, heading_of(place)), places)
         self._heads, self._labels, self._gid = dict(found), labels_of(places), gid
         one_cluster(list(self._heads.values()), USAGE)
-        if gid is not None and not self.worst and all(head["gid"] != gid for head in self._heads.values()):
+        if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
             fail(f"there is no peer of group {gid} here", USAGE)
         self.limits: list[str] = []
 
     def entries(self, form: str, wanted: Row) -> Iterator[Row]:
         """The objects of `listing.log` in the form jsonl or brief, also with gid, peers, fate and forked. `wanted` are its
         options, without `limit` and `tail`. The controllers' records are no keys of the cluster."""
-        groups: dict[tuple[int, int], dict[Path, Row]] = {}
+        groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
         for place, head in self._heads.items():
-            if self._gid in (None, head["gid"]):
-                groups.setdefault((head["gid"], -renewals_after(head, self._heads.values())), {})[place] = head
+            if self._gid in (None, head.gid):
+                groups.setdefault((head.gid, -renewals_after(head, self._heads.values())), {})[place] = head
         if any(wanted[name] is not None for name in ("key", "prefix", "shard")):
             groups = {which: heads for which, heads in groups.items() if which[0]} or groups
         wanted = self._completed(wanted) if groups else wanted
@@ -59,31 +60,31 @@ class ClusterLog:
 
     def _completed(self, wanted: Row) -> Row:
         """With what a peer cannot know alone. A time of day is on the day on which the newest log ends."""
-        controllers = [place for place, head in self._heads.items() if head["gid"] == 0]
+        controllers = [place for place, head in self._heads.items() if head.gid == 0]
         any_head = next(iter(self._heads.values()))
-        counts = (head["shard_count"] for head in self._heads.values() if head["gid"])
+        counts = (head.shard_count for head in self._heads.values() if head.gid)
         shards = wanted["shards"] or next(filter(None, counts), None) or AtHand(max(self._heads)).shards
         end_ms = 0
         for place in self._heads if wanted["of_day"] else ():
             with suppress(Unreadable):
                 end_ms = max([end_ms, *(run["to_ms"] for run in read_trace(place).runs)])
         times = {name: wanted[name] + end_ms // DAY_MS * DAY_MS for name in wanted["of_day"]}
-        names = token_names_of(controllers, any_head["cluster"])
+        names = token_names_of(controllers, any_head.cluster)
         return wanted | times | {"of_day": [], "shards": shards, "authors": True, "names": names}
 
-    def _group(self, gid: int, heads: Mapping[Path, Row], form: str, wanted: Row) -> Iterator[Row]:
+    def _group(self, gid: int, heads: Mapping[Path, PeerSummary], form: str, wanted: Row) -> Iterator[Row]:
         for place, head in heads.items():
-            if head["store"] == "kvsrv":
-                self.limits.append(has_no_log(str(place), bytes.fromhex(head["cluster"])))
+            if head.store == "kvsrv":
+                self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
         logs, problems = {self._labels[place]: place for place in heads}, dict[Path, Unreadable]()
         runs, partings = compared(logs, problems)
-        self.limits += _missing(gid, runs, max(head["base"][1] for head in heads.values()))
-        cluster = next(iter(heads.values()))["cluster"]
+        self.limits += _missing(gid, runs, max(head.base.index for head in heads.values()))
+        cluster = next(iter(heads.values())).cluster
         fates = _Fates({name: commitment_of([place], cluster, gid) for name, place in logs.items()}, partings)
         shares: dict[Path, list[Run]] = {}
         for run in runs:  # the log that reaches back furthest knows the most outcomes
             place = min(
-                map(logs.__getitem__, run.names), key=lambda one: (heads[one]["base"][1], -heads[one]["last"][1])
+                map(logs.__getitem__, run.names), key=lambda one: (heads[one].base.index, -heads[one].last.index)
             )
             shares.setdefault(place, []).append(run)
         options = wanted | ({} if gid else {"shards": None})

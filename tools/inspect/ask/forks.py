@@ -13,7 +13,7 @@ from typing import NamedTuple
 from shardkv.ctrler.first_change import is_renewed
 from shardkv.tools.inspect.ask.entry_texts import entry_lines
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.summary import PeerSummary
 
 BEFORE, AFTER = 2, 20
 """How many entries before a fork are read, and from it on."""
@@ -48,10 +48,10 @@ Parting = tuple[int, list[tuple[int, tuple[str, ...]]]]
 """The index of a fork, and the term and the logs of each side."""
 
 
-def renewals_after(head: Row, heads: Iterable[Row]) -> int:
+def renewals_after(head: PeerSummary, heads: Iterable[PeerSummary]) -> int:
     """How often the controller with this heading was renewed later. Renewed ones begin a new log, which is no fork."""
-    same = {one["incarnation"] for one in heads if one["gid"] == head["gid"] == 0 and one["peer"] == head["peer"]}
-    return sum(one > head["incarnation"] and is_renewed(one) for one in same)
+    same = {one.incarnation for one in heads if one.gid == head.gid == 0 and one.peer == head.peer}
+    return sum(one > head.incarnation and is_renewed(one) for one in same)
 
 
 def compared(logs: Mapping[str, Path], problems: dict[Path, Unreadable]) -> tuple[list[Run], list[Parting]]:

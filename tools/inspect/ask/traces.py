@@ -15,15 +15,16 @@ from shardkv.tools.inspect.answers import (
 )
 from shardkv.tools.inspect.ask.last_words import Death, last_words
 from shardkv.tools.inspect.ask.reader import ask, read_each
+from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
 
 @dataclass
 class PeerTrace:
-    """What one peer knows about the past: its `traces.heading`, and the objects of its trace by type. `told` are those
+    """What one peer knows about the past: its summary, and the objects of its trace by type. `told` are those
     of log entries."""
 
-    head: Row
+    head: PeerSummary
     journal: list[Row] = field(default_factory=list)
     runs: list[Row] = field(default_factory=list)
     told: list[Logged] = field(default_factory=list)
@@ -36,23 +37,23 @@ class PeerTrace:
     @property
     def name(self) -> str:
         """`server-<gid>-<peer>`."""
-        return str(self.head["name"])
+        return self.head.name
 
     @property
     def gid(self) -> int:
         """Its group."""
-        return int(self.head["gid"])
+        return self.head.gid
 
     @property
     def durable(self) -> int:
         """The last index that the peer has stored as committed."""
-        return max(int(self.head["commit"]), int(self.head["applied"][1]))
+        return self.head.durable
 
 
 def read_trace(place: Path) -> PeerTrace:
     """Raises `Unreadable`."""
     answers = ask("trace", place)
-    trace = PeerTrace(next(answers), place=place)
+    trace = PeerTrace(PeerSummary.from_row(next(answers)), place=place)
     kinds = {"journal": trace.journal, "run": trace.runs, "current": trace.current, "gap": trace.gaps}
     words = last_words(place)
     trace.deaths = words.deaths if words and place.name == trace.name else ()
@@ -73,13 +74,13 @@ def read_traces(places: Sequence[Path]) -> tuple[list[PeerTrace], int]:
     one_cluster([trace.head for trace in traces], USAGE)
     for trace in (trace for trace in traces if trace.gaps):
         more = f", and {len(trace.gaps) - 1} more gaps" * (len(trace.gaps) > 1)
-        warn(f"{trace.head['directory']}: {trace.gaps[0]['text']}{more}")
+        warn(f"{trace.head.directory}: {trace.gaps[0]['text']}{more}")
         worst = max(worst, NEGATIVE)
     seen: dict[tuple[int, int], PeerTrace] = {}
     for trace in traces:
-        twin = seen.setdefault((trace.gid, trace.head["peer"]), trace)
+        twin = seen.setdefault((trace.gid, trace.head.peer), trace)
         if twin is not trace:
-            fail(f"{twin.head['directory']} and {trace.head['directory']} are both {trace.name}", USAGE)
+            fail(f"{twin.head.directory} and {trace.head.directory} are both {trace.name}", USAGE)
     return [seen[key] for key in sorted(seen)], worst
 
 
@@ -88,9 +89,9 @@ def groups_of(traces: Sequence[PeerTrace]) -> list[list[PeerTrace]]:
     return [[trace for trace in traces if trace.gid == gid] for gid in sorted({trace.gid for trace in traces})]
 
 
-def one_cluster(heads: Sequence[Row], code: int) -> None:
+def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
     """Raises `Failure` with this exit code if the peers are not of one cluster."""
-    other = next((head for head in heads if head["cluster"] != heads[0]["cluster"]), None)
+    other = next((head for head in heads if head.cluster != heads[0].cluster), None)
     if other is not None:
-        a, b = (f"{head['directory']} is of cluster {head['cluster'][:8]}" for head in (heads[0], other))
+        a, b = (f"{head.directory} is of cluster {head.cluster[:8]}" for head in (heads[0], other))
         fail(f"{a}, {b}: give the peers of one cluster", code)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import permutations
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from shardkv.tools.inspect.answers import TRIES_MAX
 from shardkv.tools.inspect.commitment import Commitment, Committed
 from shardkv.tools.inspect.rules import contradiction
+from shardkv.tools.inspect.summary import PeerSummary
 
 SketchRow = list[Any]
 """[index, term, digest, kind, voters | null], as in `traces`."""
@@ -26,36 +27,36 @@ Version = tuple[int, str | None]
 
 @dataclass
 class LogCopy:
-    """A peer's log, read forward. `head` is from `traces.heading`. `durable` is the last index that the peer has
+    """A peer's log, read forward. `durable` is the last index that the peer has
     stored as committed. `gaps` are the entries before `row` that cannot be read: (first, last, the reason in words)."""
 
     label: str
     place: Path
-    head: dict[str, Any]
+    head: PeerSummary
     rows: Iterator[SketchRow]
     row: SketchRow | None = None
     last: int = 0
     gaps: list[tuple[int, int, str]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        applied = self.head["applied"]
-        self.durable = max(int(self.head["commit"]), int(applied[1]))
-        if self.head["intent"] == applied:  # its next start finishes the installation of this snapshot
-            self.head = {**self.head, "base": applied}
-            kept = any(row[:2] == applied[::-1] and row[3] != "gap" for row in self.rows)
+        applied = self.head.applied
+        self.durable = self.head.durable
+        if self.head.intent == applied:  # its next start finishes the installation of this snapshot
+            self.head = replace(self.head, base=applied)
+            kept = any(row[:2] == [applied.index, applied.term] and row[3] != "gap" for row in self.rows)
             self.rows = self.rows if kept else iter(())
-        self.last = self.base = int(self.head["base"][1])
+        self.last = self.base = self.head.base.index
         self.advance()
 
     def committed_by(self, index: int) -> float:
         """A term by which this entry was committed. The state of a running peer was read later than its term."""
-        known = self.head["commit"] if self.head["running"] else self.durable
-        return int(self.head["term"]) if index <= known else math.inf
+        known = self.head.commit if self.head.running else self.durable
+        return self.head.term if index <= known else math.inf
 
     @property
     def identity(self) -> tuple[int, int]:
         """Whose disk it is: the peer and its incarnation."""
-        return self.head["peer"], self.head["incarnation"]
+        return self.head.peer, self.head.incarnation
 
     def advance(self) -> None:
         """Go to the next entry that can be read."""
@@ -217,10 +218,10 @@ def _at(index: int, copies: Sequence[LogCopy], held: dict[str, SketchRow]) -> Ra
             continue
         if damage := copy.damage_at(index):
             gaps[copy.label] = f"in the log of {copy.label}, {damage}"
-        elif index <= copy.base or (copy.row is not None and copy.head["running"]):
+        elif index <= copy.base or (copy.row is not None and copy.head.running):
             compacted.append(copy.label)  # a running peer may have compacted more since its base was read
             if index == copy.base:
-                terms[copy.label] = int(copy.head["base"][0])
+                terms[copy.label] = copy.head.base.term
                 versions[copy.label] = (terms[copy.label], None)
         elif copy.row is not None:
             gaps[copy.label] = f"the log of {copy.label} has a hole here"
@@ -286,7 +287,7 @@ class _Merge:
     def __init__(self, copies: Sequence[LogCopy]) -> None:
         self._copies = {c.label: c for c in copies}
         lowest = min(copies, key=lambda c: c.base)
-        self._voters: set[tuple[int, int]] = {(p, i) for p, i in lowest.head["voters"]}
+        self._voters: set[tuple[int, int]] = {(p, i) for p, i in lowest.head.voters}
         self.ended = False
 
     def at(self, index: int, held: dict[str, SketchRow]) -> MergedRange:

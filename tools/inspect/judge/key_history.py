@@ -23,6 +23,7 @@ from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
 from shardkv.tools.inspect.judge.timeline import Configuration, configurations
+from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, key_meant
 
 _PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
@@ -59,7 +60,7 @@ def _has_the_key(found: KeyHistory) -> bool:
 def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question: Question) -> KeyHistory:
     if question.export is not None:
         raise Unreadable(path, "--export is of one group: give the directory of one of its peers", UNREACHABLE)
-    heads: dict[Path, Row] = {}
+    heads: dict[Path, PeerSummary] = {}
     errors: list[Unreadable] = []
     for place in places:
         try:
@@ -67,11 +68,11 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
         except Unreadable as error:
             errors.append(error)
     one_cluster(list(heads.values()), UNREACHABLE)
-    gids = sorted({head["gid"] for head in heads.values()})
+    gids = sorted({head.gid for head in heads.values()})
     groups: dict[int, KeyHistory] = {}
     for gid in [gid for gid in gids if gid] or gids:
-        peers = [place for place in heads if heads[place]["gid"] == gid]
-        if found := _of_group(sorted(peers, key=lambda place: heads[place]["last"], reverse=True), question, errors):
+        peers = [place for place in heads if heads[place].gid == gid]
+        if found := _of_group(sorted(peers, key=lambda place: heads[place].last, reverse=True), question, errors):
             groups[gid] = found
     if not groups:
         raise errors[0] if errors else Unreadable(path, "it has no directory of a peer", UNREACHABLE)
@@ -81,7 +82,7 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     limits += [limit for found in had.values() for limit in found.limits]
     operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
     if 0 not in groups:
-        known = _configurations([place for place, head in heads.items() if head["gid"] == 0])
+        known = _configurations([place for place, head in heads.items() if head.gid == 0])
         limits += _groups_lacking(known, groups, owner.head["shard"])
         limits += _name_recoveries(known, operations, owner.head["shard"])
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())

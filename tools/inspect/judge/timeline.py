@@ -36,7 +36,7 @@ from shardkv.tools.inspect.answers import (
     typed,
 )
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
-from shardkv.tools.inspect.commitment import Commitment, Committed, LogShape
+from shardkv.tools.inspect.commitment import Commitment, Committed
 from shardkv.tools.inspect.words import Row, clock, named, ranges, safe, span
 
 
@@ -135,7 +135,7 @@ def journal_events(trace: PeerTrace) -> Iterator[Event]:
             kind = "journal"
         yield _event(trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"])
         last = record
-    if last is not None and last["name"] != "stop" and not trace.head["running"]:
+    if last is not None and last["name"] != "stop" and not trace.head.running:
         # It ran at least until its latest entry was created.
         alive_ms = max([last["time_ms"], *(run["to_ms"] for run in trace.runs)])
         yield _crash(trace, last, alive_ms, None)
@@ -260,7 +260,7 @@ def leaders_of(group: Sequence[PeerTrace]) -> dict[int, int]:
 
 def commitment(group: Sequence[PeerTrace]) -> Commitment:
     """What is committed in a group."""
-    return Commitment(LogShape.from_row(trace.head["shape"]) for trace in group if "shape" in trace.head)
+    return Commitment(trace.head.shape for trace in group if trace.head.shape is not None)
 
 
 def entries_told(group: Sequence[PeerTrace]) -> list[tuple[Logged, Committed]]:
@@ -269,7 +269,7 @@ def entries_told(group: Sequence[PeerTrace]) -> list[tuple[Logged, Committed]]:
     found: dict[str, tuple[Logged, Committed]] = {}
     for trace in group:
         for told in trace.told:
-            if "shape" not in trace.head and told.index <= trace.durable:
+            if trace.head.shape is None and told.index <= trace.durable:
                 found[repr(told)] = told, "yes"
             elif repr(told) not in found or (isinstance(told, Members) and told.change):  # not each log knows it
                 found[repr(told)] = (told, known.of((told.term, told.index)))

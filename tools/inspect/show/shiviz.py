@@ -99,15 +99,15 @@ def _needed_votes(
     """The votes without which this leader had no majority. A voter may have voted for it too if its journal is
     missing, or no longer reaches back to the term. Then no other vote was certainly needed."""
     members = [told.voters for told in trace.told if isinstance(told, Members) and told.term < leader.term]
-    voters = [peer for peer, _ in (members[-1] if members else trace.head["voters"] or trace.head["membership"])]
+    voters = [peer for peer, _ in (members[-1] if members else trace.head.voters or trace.head.membership)]
     votes: list[HostEvent] = []
     unknown = 0
-    by_peer = {one.head["peer"]: one for one in group}
+    by_peer = {one.head.peer: one for one in group}
     for peer in voters:
-        if peer == trace.head["peer"]:
+        if peer == trace.head.peer:
             continue
         nodes = hosts[by_peer[peer].name] if peer in by_peer else []
-        vote = [n for n in nodes if n.kind == "vote" and n.term == leader.term and n.other == trace.head["peer"]]
+        vote = [n for n in nodes if n.kind == "vote" and n.term == leader.term and n.other == trace.head.peer]
         reaches = bool(nodes) and (nodes[0].term < leader.term or nodes[0].kind == "start")
         votes += vote
         unknown += not vote and not reaches
@@ -150,7 +150,7 @@ def _entries(group: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> N
 def _moves(traces: Sequence[PeerTrace], hosts: dict[str, list[HostEvent]]) -> None:
     """The steps of configuration changes, at the leaders that appended them."""
     steps: dict[tuple[str, int, int, int], HostEvent] = {}
-    for group in (group for group in groups_of(traces) if any(one.head["base"][1] == 0 for one in group)):
+    for group in (group for group in groups_of(traces) if any(one.head.base.index == 0 for one in group)):
         gid, leaders = group[0].gid, leaders_of(group)
         for told, committed in entries_told(group):
             if not isinstance(told, Move | ConfigRecord) or committed != "yes" or told.term not in leaders:

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.answers import Members
 from shardkv.tools.inspect.ask.entry_texts import Texts
 from shardkv.tools.inspect.ask.forks import Fork
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
-from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.judge.timeline import Configuration, Event, commitment, journal_events
 from shardkv.tools.inspect.words import clock, ranges, span
 
@@ -84,7 +84,7 @@ def page(
     """The page, without a verdict. Events without a time are only in the list. `texts` are the entries of each peer.
     `old` are further disks, whose events are not among those `found`. `forks` are those of each group."""
     found = sorted([*found, *(event for trace in old for event in journal_events(trace))], key=Event.place)
-    traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head["peer"]))
+    traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
     shown = [event for event in found if event.time_ms]
     begin = min((event.time_ms for event in shown), default=0)
     end = max((event.time_ms for event in shown), default=0)
@@ -107,7 +107,7 @@ def page(
     if configs:
         blocks.append(_shards(configs))
     blocks.append(_events([event for event in found if event.kind != "client"], begin))
-    return Page(f"What happened in cluster {traces[0].head['cluster'][:8]}", blocks, text)
+    return Page(f"What happened in cluster {traces[0].head.cluster[:8]}", blocks, text)
 
 
 def _changes(configs: Sequence[Configuration], begin: int, end: float) -> Iterator[Lane]:
@@ -143,7 +143,7 @@ def _peers(
         group = [trace for trace in traces if trace.gid == gid]
         members = _members(group) or {name: True for its, name in sorted(named) if its == gid}
         for trace in group:
-            is_member = members.get(peer_name(gid, trace.head["peer"]), True)
+            is_member = members.get(peer_name(gid, trace.head.peer), True)
             name = trace.name if is_member or trace.name.endswith(REMOVED) else f"{trace.name} (removed)"
             yield Lane(name, _life(events[trace.name], begin, end), group_name(gid))
         for name in sorted(members.keys() - {trace.name for trace in group} - _removed_ones(group, members)):
@@ -154,16 +154,16 @@ def _peers(
 def _members(group: Sequence[PeerTrace]) -> dict[str, bool]:
     """Each peer that a log of the group names, and whether it is a member at the end of the newest one."""
     found: dict[str, bool] = {}
-    for trace in sorted(group, key=lambda trace: trace.head["last"]):
+    for trace in sorted(group, key=lambda trace: trace.head.last):
         told = ([*one.voters, *one.learners] for one in trace.told if isinstance(one, Members))
-        for members in filter(None, [trace.head.get("voters"), *told]):
+        for members in filter(None, [trace.head.voters, *told]):
             found = dict.fromkeys(found, False) | {peer_name(trace.gid, peer): True for peer, _ in members}
     return found
 
 
 def _removed_ones(group: Sequence[PeerTrace], members: Mapping[str, bool]) -> set[str]:
     """Those whose old disk has a lane."""
-    return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head["peer"]), True)}
+    return {name for trace in group if not members.get(name := peer_name(trace.gid, trace.head.peer), True)}
 
 
 def _life(events: Sequence[Event], begin: int, end: float) -> list[Span]:
@@ -202,13 +202,13 @@ def _logs(traces: Sequence[PeerTrace], texts: Mapping[str, Texts], forks: Mappin
     lanes = []
     longest: dict[int, int] = {}
     for trace in traces:
-        longest[trace.gid] = max(longest.get(trace.gid, 0), int(trace.head["last"][1]))
+        longest[trace.gid] = max(longest.get(trace.gid, 0), trace.head.last.index)
     known = {gid: commitment([trace for trace in traces if trace.gid == gid]) for gid in longest}
     for trace in traces:
         most = longest[trace.gid]
         if not most:
             continue  # a single configuration server has no log
-        (term, base), applied, commit = trace.head["base"], (trace.head["applied"] or [0, 0])[1], trace.head["commit"]
+        (term, base), applied, commit = trace.head.base, trace.head.applied.index, trace.head.commit
         spans = [Span("compacted", 0, base / most, f"has compacted 1 to {base}, the last of term {term}")]
         for run in trace.runs:
             first, last, term = run["first"], run["last"], run["term"]
@@ -228,7 +228,7 @@ def _forked(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commitmen
     for fork in forks:
         for number, side in enumerate(fork.sides):
             if trace.name in side.names:
-                at, end, name = (fork.at - 1) / most, trace.head["last"][1] / most, _side_name(number)
+                at, end, name = (fork.at - 1) / most, trace.head.last.index / most, _side_name(number)
                 text = f"is on {name} of the fork at entry {fork.at}"
                 if any(known.of((other.term, fork.at)) != "no" for other in fork.sides if other is not side):
                     yield Span("side", at, end, text, name, SIDES[number % len(SIDES)])
@@ -250,7 +250,7 @@ def _side_by_side(group: Sequence[PeerTrace], fork: Fork) -> Grid:
     grid = Grid(title, ["entry", *heads], 1 + len(heads))
     for index in sorted({index for side in fork.sides for index in side.lines}):
         grid.add(str(index), *(side.lines.get(index, "") for side in fork.sides), bad=index == fork.at)
-    last = max(trace.head["last"][1] for trace in group)
+    last = max(trace.head.last.index for trace in group)
     if grid.rows and last > (shown := int(grid.rows[-1].cells[0])):
         grid.add(f"{shown + 1} to {last}", *["click on the log above"] * len(heads))
     return grid
@@ -260,8 +260,8 @@ def _entries(trace: PeerTrace, scale: int, known: Commitment, texts: Texts) -> E
     if not trace.runs:
         return None
     through, later = trace.durable, "not known to be committed"
-    if "shape" in trace.head:
-        shape = LogShape.from_row(trace.head["shape"])
+    if trace.head.shape is not None:
+        shape = trace.head.shape
         through = known.through(shape)
         if (following := shape.position(through + 1)) and known.of(following) == "no":
             later = "not committed, and it never will be"

@@ -28,8 +28,8 @@ def traces_of(verdict: Verdict) -> list[PeerTrace]:
     for peer in verdict.peers:
         with suppress(Unreadable):
             trace = read_trace(Path(peer.place))
-            key = trace.gid, trace.head["peer"]
-            if trace.head["cluster"] == verdict.cluster and (key not in found or peer.name == trace.name):
+            key = trace.gid, trace.head.peer
+            if trace.head.cluster == verdict.cluster and (key not in found or peer.name == trace.name):
                 found[key] = trace
     return [found[key] for key in sorted(found)]
 
@@ -40,9 +40,9 @@ def _old_disks(verdict: Verdict, traces: Sequence[PeerTrace]) -> list[PeerTrace]
     for peer in (peer for peer in verdict.peers if Path(peer.place) not in places):
         with suppress(Unreadable):
             trace = read_trace(Path(peer.place))
-            if trace.head["cluster"] == verdict.cluster:
+            if trace.head.cluster == verdict.cluster:
                 name = safe(peer.place if peer.name in names else peer.name)
-                found.append(replace(trace, head={**trace.head, "name": name}))
+                found.append(replace(trace, head=replace(trace.head, name=name)))
     return found
 
 
