@@ -2,8 +2,7 @@
 
 It prints a Markdown table. A cell has the calls, the bytes, the processor time of all peers together, and in brackets the
 virtual seconds. The bytes are those of calls and replies, and of the controllers' Raft. The processor time includes the
-heartbeats of all groups in these seconds, except for the backup: there the cost of an equally long idle time is
-subtracted.
+heartbeats of all groups in these seconds.
 
 Groups have three peers. Only real peers answer `status`, so the last rows are from a second cluster on simulated TCP, whose
 groups have one peer.
@@ -36,7 +35,6 @@ from shardkv.tools.swarm.rebuilding import addresses_of, with_new_controllers
 SIZES = ("10:160", "100:1600", "400:16384")
 KEYS = {b"key%d" % number: b"value" for number in range(100)}
 IDLE_S = 10.0
-AS_LONG = "idle for as long as the backup"
 
 
 class Cost(NamedTuple):
@@ -107,11 +105,6 @@ async def changes(world: SimWorld, groups: int, shards: int) -> dict[str, Cost]:
         await _cleaned_up(cluster, num := await control.leave([1]))
     with meter.step("a backup"):
         await ClusterBackup(kv._router, lambda: 1).write(BytesIO(), Header(b"simulated", shards, num, 1))
-    # A backup takes longer with more shards, and all groups send heartbeats meanwhile, as they do without it.
-    with meter.step(AS_LONG):
-        await trio.sleep(meter.costs["a backup"].virtual_s)
-    backup, idle = meter.costs["a backup"], meter.costs.pop(AS_LONG)
-    meter.costs["a backup"] = backup._replace(cpu_s=backup.cpu_s - idle.cpu_s)
     cluster.store.crash()
     new = with_new_controllers(cluster)
     await new.store.wait_leader()

@@ -3,13 +3,16 @@
 A backup asks for one shard after another, and finds each as a client does. So a move cannot hide a shard or show it twice.
 The leader shows it as of one moment (`shardkv.peer.shard_views`). If that peer goes away, the shard begins again.
 While a peer reads a page, the one before is checked and written.
+
+Many small shards are read ahead into memory, from all groups at once. In the file's order, each of them would wake an idle
+group, whose heartbeats then cost several times as much as the shard.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import trio
 
@@ -35,6 +38,22 @@ PAGE_S = 2 * ATTEMPT_MAX_S
 AGAIN_S = 0.1
 SEND_TURNS = 2
 """After so many turns of the event loop, a request has left."""
+MANY_SHARDS = 64
+"""With fewer shards, reading ahead saves too little."""
+AHEAD_BYTES = 32 << 20
+"""A shard is read ahead if its keys and values fit into an equal share of this, and into one page."""
+
+
+class _View(NamedTuple):
+    """A shard as one peer shows it. `name` is the ticket and the log index."""
+
+    head: ShardHead
+    peer: GroupCaller
+    name: list[Any]
+
+    async def close(self) -> None:
+        with suppress(Refused):  # without this the view ends by itself
+            await self.peer.attempt(Method.BACKUP_PAGE, [*self.name, None, 0], repeatable=True)
 
 
 class ClusterBackup:
@@ -60,13 +79,19 @@ class ClusterBackup:
         """The most bytes of the present shard that one attempt has read."""
         self._why = ""
         self._unwritten: list[ShardHead | bytes] = []
-        """At most one page, and the shards that have begun since."""
+        """At most one page, and the shards that have begun since or were read ahead."""
+        self._ahead: dict[int, tuple[ShardHead, bytes]] = {}
 
     async def write(self, stream: IO[bytes], header: Header) -> bytes:
         """Write the whole backup, and return its digest. Raises `Unavailable` if a shard gets no further until the deadline,
         `Refused`, `CodecError`, and `BadFile` if the keys are damaged."""
         writer = CheckingWriter(stream, header)
+        if header.shards >= MANY_SHARDS:
+            await self._read_ahead(header)
         for shard in range(header.shards):
+            if shard in self._ahead:
+                self._unwritten += self._ahead.pop(shard)
+                continue
             if shard in header.missing:
                 self._unwritten.append(ShardHead(shard, 0, 0, bytes(16), 0, 0, 0))
                 continue
@@ -98,19 +123,58 @@ class ClusterBackup:
             await trio.lowlevel.checkpoint()
         self._catch_up(writer)
 
-    async def _shard(self, finder: GroupFinder, writer: CheckingWriter) -> bool:
-        """Write a shard from one view. False if it must begin again."""
+    async def _read_ahead(self, header: Header) -> None:
+        """A shard that fails here is read again in its turn, which reports the error."""
+        by_group: dict[int, list[int]] = {}
+        with trio.move_on_after(min(PAGE_S, self._deadline_s)):
+            await self._router.config()
+            for shard in sorted(set(range(header.shards)) - set(header.missing)):
+                by_group.setdefault(self._router.owner(shard), []).append(shard)
+
+        async def while_small(shards: list[int]) -> None:
+            for shard in shards:
+                with trio.move_on_after(min(PAGE_S, self._deadline_s)), suppress(Refused, CodecError):
+                    await self._small_shard(shard, AHEAD_BYTES // header.shards)
+                if shard not in self._ahead:
+                    return
+
+        async with trio.open_nursery() as nursery:
+            for shards in by_group.values():
+                nursery.start_soon(while_small, shards)
+        self._why = ""
+        self._progress("reading", sum(len(entries) for _, entries in self._ahead.values()))
+
+    async def _small_shard(self, shard: int, max_bytes: int) -> None:
+        finder = GroupFinder(self._router, shard)
+        await finder.start()
+        if (view := await self._open(finder)) is None:
+            return
+        if view.head.size <= min(max_bytes, self._window.size_bytes):
+            page = await self._page(view.peer, view.name, b"")
+            if page is not None and not page.more:
+                self._ahead[shard] = view.head, page.entries
+        await view.close()
+
+    async def _open(self, finder: GroupFinder) -> _View | None:
+        """None if the leader has no space for a view."""
         ticket = self._router.rng.randbytes(TICKET_BYTES)
         reply = await finder.read(Method.BACKUP_OPEN, [finder.shard, ticket], urgent=True)
         if reply.code is Code.NO_SPACE:
             self._why = "its leader is short of disk space"
-            return False
+            return None
         if reply.code is not Code.OK:
             raise _refusal(finder.shard, reply)
         index, *record = reply.fields
-        self._unwritten.append(checked_head([finder.shard, *record, self._wall_ms()]))
+        head = checked_head([finder.shard, *record, self._wall_ms()])
         group = await finder.group()
         peer = GroupCaller(group.rpc, group.gid, [group.likely_leader], rng=self._router.rng)
+        return _View(head, peer, [ticket, index])
+
+    async def _shard(self, finder: GroupFinder, writer: CheckingWriter) -> bool:
+        """Write a shard from one view. False if it must begin again."""
+        if (view := await self._open(finder)) is None:
+            return False
+        self._unwritten.append(view.head)
         page, size = ShardPage(b"", b"", more=True), 0
         while page.more:
             await self._rest.wait()
@@ -118,7 +182,7 @@ class ClusterBackup:
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._catch_up_soon, writer)
-                    found = await self._page(peer, [ticket, index], page.last)
+                    found = await self._page(view.peer, view.name, page.last)
             except* (Refused, CodecError, StoreError, OSError) as errors:
                 error = leaves(errors)[0]
             if error is not None:
@@ -133,8 +197,7 @@ class ClusterBackup:
                     self._rest.after(len(page.entries), began)
                 self._progress("reading", size - self._furthest)
                 self._furthest, self._patience.deadline = size, self._rest.end() + self._deadline_s
-        with suppress(Refused):  # without this the view ends by itself
-            await peer.attempt(Method.BACKUP_PAGE, [ticket, index, None, 0], repeatable=True)
+        await view.close()
         return True
 
     async def _page(self, peer: GroupCaller, view: list[Any], after: bytes) -> ShardPage | None:

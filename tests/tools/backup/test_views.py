@@ -169,3 +169,31 @@ def test_the_simulator_notices_a_shard_of_two_moments():
         check(0, 1, 2)
     with pytest.raises(BackupBroken, match="had ended"):
         check(3.5, 1, 1)
+
+
+@pytest.mark.parametrize("event", ["nothing", "a group leaves", "a group is down"])
+def test_many_small_shards_are_read_from_all_groups_at_once(event):
+    rows = {b"k%d" % number: b"small" for number in range(200)}
+    rows |= {b"{large}%d" % number: bytes(3000) for number in range(3)} if event != "nothing" else {}
+
+    async def body(world):
+        cluster = await start_cluster(world, ctrl_peers=1, groups=4, replicas=1, shards=64)
+        kv, stream, asked = cluster.client(), BytesIO(), []
+        await kv.put_many(rows, check=True)
+        backup = ClusterBackup(kv._router, lambda: 0, deadline_s=5, page_bytes=4000)
+        if event == "a group is down":
+            cluster.group(2).crash()
+            with pytest.raises(Unavailable, match="--without 2"):
+                await backup.write(stream, Header(b"id", 64, 1, 0))
+            return
+        world.net.on_event = lambda kind, at, source, target, data=b"": kind == "request" and asked.append(target)
+        async with trio.open_nursery() as nursery:
+            if event == "a group leaves":
+                nursery.start_soon(cluster.controller_client().leave, [2])
+            await backup.write(stream, Header(b"id", 64, 1, 0))
+        pages = BackupReader(BytesIO(stream.getvalue()), "it").pages()
+        assert {key: row[8:] for _, page in pages for key, row in zip(*page.rows, strict=True)} == rows
+        if event == "nothing":
+            assert len(set(asked[:4])) == 4 and len(asked) == 3 * 64
+
+    simulate(body, seed=1)
