@@ -24,7 +24,7 @@ from tests.support.pages import Shell, blocks, typed
 pytestmark = [pytest.mark.process, pytest.mark.system]
 
 PEERS = ("server-0-0", "server-1-0", "server-1-1", "server-1-2")
-SECRETS = "Change the secret or the operator's token"
+SECRETS = "Rotate the secret or the admin token"
 
 
 def needs(program):
