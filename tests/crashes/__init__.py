@@ -1,1 +1,1 @@
-"""Crashes our controllers at every moment of a change; see docs/testing/crash-points.md."""
+"""Crashes our controllers at every moment of a change; see docs/internals/crash-tests.md."""

@@ -51,12 +51,12 @@ def test_the_pages_have_the_counts_and_a_sample_of_each_change_passes() -> None:
     counts = counted(crashes("--every", "100"))
     assert list(counts) == ["join", "leave", "cancel", "snapshot"]
     rows = "".join(f"| {change} | {one} | {two} | {3 * (one + two)} |\n" for change, (one, two) in counts.items())
-    assert rows in (ROOT / "docs/testing/crash-points.md").read_text(), (
-        f"docs/testing/crash-points.md must have:\n{rows}"
+    assert rows in (ROOT / "docs/internals/crash-tests.md").read_text(), (
+        f"docs/internals/crash-tests.md must have:\n{rows}"
     )
     total = f"{3 * sum(map(sum, counts.values())):,} crashes"
-    assert total in (ROOT / "docs/testing/crash-points.md").read_text(), (
-        f"docs/testing/crash-points.md must say {total}"
+    assert total in (ROOT / "docs/internals/crash-tests.md").read_text(), (
+        f"docs/internals/crash-tests.md must say {total}"
     )
 
 

@@ -78,5 +78,5 @@ def test_a_seed_repeats_exactly(kind) -> None:
 
 
 def test_the_page_lists_them() -> None:
-    page = (Path(__file__).parents[3] / "docs/testing/simulated-disks.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/internals/crash-tests.md").read_text(encoding="utf-8")
     assert [kind.__name__ for kind in SERVERS if f"`{kind.__name__}`" not in page] == []
