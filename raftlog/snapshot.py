@@ -4,7 +4,7 @@
 `SnapshotSender` reads the leader's state in one read transaction and sends it in chunks. `SnapshotReceiver` writes
 them into the slot of state/ that is not live (`shardkv.raftlog.storage.state_tables`). When the snapshot is complete
 and its hash is right, it replaces the state in one step. A peer receives one snapshot at a time, and sends one
-to a voter and one to a learner. Each chunk is acknowledged before the next one is sent; the sender reads the next one
+to a voter and one to a learner. Each chunk is acknowledged before the next one is sent; the sender reads the next ones
 meanwhile. The receiver stores several chunks in one commit, so an acknowledged chunk may be only in its memory. That does
 no harm: after a restart it begins again with the first chunk.
 
@@ -455,6 +455,38 @@ class SnapshotReceiver:
 
 SEND = failpoint("snapshot.send", "a chunk of a snapshot was read, and not sent yet")
 
+READ_AHEAD_AFTER_S = 0.005
+"""If a reply takes longer, the receiver is probably committing. The sender then reads the chunks of its next commit."""
+READ_AHEAD_PAUSE_S = 0.001
+"""Between two such reads, for the node's other work."""
+
+
+class _ReadAhead:
+    """The chunk that is being sent and those that follow it, each under its `after`. See `SnapshotReader.chunk`."""
+
+    def __init__(self, reader: SnapshotReader) -> None:
+        self._reader = reader
+        self._chunks: dict[bytes, tuple[bytes, bytes | None]] = {}
+
+    def take(self, after: bytes) -> tuple[bytes, bytes | None]:
+        """This chunk. Earlier ones are forgotten."""
+        if after not in self._chunks:
+            self._chunks = {after: self._reader.chunk(after)}
+        while (first := next(iter(self._chunks))) != after:
+            del self._chunks[first]
+        return self._chunks[after]
+
+    def has_room(self, max_bytes: int) -> bool:
+        """Whether the state has a further chunk, and fewer than `max_bytes` are read ahead."""
+        chunks = list(self._chunks.values())
+        return chunks[-1][1] is not None and sum(len(data) for data, _ in chunks[1:]) < max_bytes
+
+    def read_next(self) -> None:
+        """Read one more chunk. Ask `has_room` first."""
+        _, end = next(reversed(self._chunks.values()))
+        assert end is not None
+        self._chunks[end] = self._reader.chunk(end)
+
 
 class _SendingNode(Protocol):
     """What `SnapshotSender` uses of its node."""
@@ -522,18 +554,18 @@ class SnapshotSender:
         begun = told = trio.current_time()
         used = node.rsm.writer.engine.info().used_bytes
         sent, may_drop, silent_s = 0, False, 0.0
-        read = lru_cache(maxsize=2)(reader.chunk)
+        chunks = _ReadAhead(reader)
         while isinstance(state.role, Leader):
             reply = self._reply
             number, after = (0, b"") if reply is None else (reply.wanted, reply.after)
-            data, end = read(after)
+            data, end = chunks.take(after)
             last, crc = end is None, zlib.crc32(data)
             chunk = SnapshotChunk(state.term, self._name, reader.membership, number, last, data, crc, size, may_drop)
             SEND.reach()
             node.transport.send([Envelope(state.me, peer, chunk)])
-            if end is not None:
-                read(end)  # while the receiver works on this chunk
-            if await self._wait_for_reply(peer):
+            if chunks.has_room(1):
+                chunks.read_next()  # while the receiver works on this chunk
+            if await self._wait_for_reply(peer, chunks):
                 sent, silent_s = sent + len(data), 0.0
             else:
                 silent_s += limits.snapshot_retry_s
@@ -559,19 +591,29 @@ class SnapshotSender:
                 )
                 return
 
-    async def _wait_for_reply(self, peer: PeerId) -> bool:
+    async def _wait_for_reply(self, peer: PeerId, chunks: _ReadAhead) -> bool:
         """Wait until the next chunk is due, or the same one again. Returns whether the peer has replied. While bytes
         move to it, the chunk is on its way, and a reply that asks for it again is one to an earlier copy."""
         node, before, has_replied = self._node, self._reply, False
         while True:
             self._moved = trio.Event()
             with trio.move_on_after(node.limits.snapshot_retry_s):
-                await self._moved.wait()
-                has_replied = True
+                await self._read_until_reply(chunks)
+            has_replied |= self._moved.is_set()
             role = node.core.state.role
             progress = role.progress.get(peer) if isinstance(role, Leader) else None
             if self._reply != before or not progress or node.clock() - progress.moved > node.limits.snapshot_retry_s:
                 return has_replied
+
+    async def _read_until_reply(self, chunks: _ReadAhead) -> None:
+        pause_s = READ_AHEAD_AFTER_S
+        while chunks.has_room(STAGE_BYTES):
+            with trio.move_on_after(pause_s):
+                await self._moved.wait()
+                return
+            chunks.read_next()
+            pause_s = READ_AHEAD_PAUSE_S
+        await self._moved.wait()
 
     def _takes_room(self, used_bytes: int) -> bool:
         """state/ has grown since the transfer began, because LMDB cannot use freed pages, and it cannot grow much

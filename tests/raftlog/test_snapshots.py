@@ -20,7 +20,7 @@ from shardkv.raftlog.limits import NodeLimits
 from shardkv.raftlog.machine import NotLeader, Operation
 from shardkv.raftlog.messages import Envelope, HeartbeatReply, SnapshotChunk
 from shardkv.raftlog.net.frames import decode_messages
-from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, row_name, unpack_chunk
+from shardkv.raftlog.snapshot import RETRY_S, SnapshotReader, _ReadAhead, row_name, unpack_chunk
 from shardkv.raftlog.storage import fill_state, read_slot, state_tables
 from shardkv.raftlog.types import LEVEL
 from shardkv.shard_copy import EMPTY_SUMMARY
@@ -710,3 +710,20 @@ def test_a_peer_whose_disk_was_full_for_a_moment_tries_again() -> None:
         assert behind.behind() == 0
 
     simulate(body, seed=3)
+
+
+def test_reading_ahead_is_bounded_and_gives_the_chunk_that_the_receiver_asks_for() -> None:
+    read = []
+
+    class Reader:
+        def chunk(self, after):
+            read.append(len(after))
+            return bytes([len(after)]) * 10, after + b"x" if len(after) < 7 else None
+
+    chunks = _ReadAhead(Reader())
+    for number, reads in (0, [0, 1, 2, 3]), (0, []), (2, [4, 5]), (1, [1, 2, 3, 4]), (6, [6, 7]), (7, []):
+        read.clear()
+        assert chunks.take(b"x" * number)[0] == bytes([number]) * 10
+        while chunks.has_room(30):
+            chunks.read_next()
+        assert read == reads
