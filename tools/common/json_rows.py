@@ -1,0 +1,84 @@
+"""The JSON row that `shardkv scan --json` writes and `shardkv load` reads. It loses nothing.
+
+Example: {"key": "a", "version": 3, "value": "text", "expires_ms": 1767225600000}
+
+A key or value that is not UTF-8 is in `key_base64` or `value_base64` instead. `expires_ms` is wall time, in ms since
+1970, and only a key that expires has it.
+"""
+
+from __future__ import annotations
+
+import json
+from binascii import a2b_base64, b2a_base64
+from typing import Any
+
+from shardkv.user_files import BadText, without_secrets
+
+_FIELDS = frozenset(("key", "key_base64", "value", "value_base64", "version", "expires_ms"))
+_DECODER = json.JSONDecoder(object_pairs_hook=tuple)  # a dict would hide a repeated field
+
+
+def text_fields(name: str, data: bytes) -> dict[str, str]:
+    """Bytes for JSON: `{name: text}`, or `{name_base64: ...}` if they are not UTF-8."""
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": b2a_base64(data, newline=False).decode()}
+
+
+def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = None) -> dict[str, Any]:
+    """The object for one key. `expires_ms` is None or 0 if the key does not expire."""
+    row = {**text_fields("key", key), "version": version, **text_fields("value", value)}
+    if expires_ms:
+        row["expires_ms"] = expires_ms
+    return row
+
+
+def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
+    """The key, value and `expires_ms` in one line. Raises `BadText`, also for an unknown field, whose data would be lost."""
+    try:
+        pairs = _DECODER.decode(line)
+    except json.JSONDecodeError as error:
+        what = f"{error.msg.removesuffix(' at')} at column {error.colno}"
+        raise BadText(f"invalid JSON ({what}); each line must be one complete object") from None
+    except (ValueError, RecursionError):
+        raise BadText("the JSON is nested too deeply, or has a number that is too long") from None
+    if type(pairs) is not tuple:
+        raise BadText('each line must be one object, such as {"key": "a", "value": "1"}')
+    row = dict(pairs)
+    if len(row) < len(pairs):
+        raise BadText("the object has the same field twice")
+    if not _FIELDS.issuperset(row):
+        raise BadText(_why_unknown(row))
+    expires_ms = row.get("expires_ms")
+    if expires_ms is not None and type(expires_ms) is not int:
+        raise BadText("expires_ms must be a whole number of milliseconds since 1970")
+    return _bytes_in(row, "key", "key_base64"), _bytes_in(row, "value", "value_base64"), expires_ms
+
+
+def from_base64(name: str, text: str) -> bytes:
+    """Decode the field `name`. Raises `BadText`."""
+    try:
+        return a2b_base64(text, strict_mode=True)
+    except ValueError:
+        raise BadText(f"{name} is not valid base64") from None
+
+
+def _why_unknown(row: dict[str, Any]) -> str:
+    if any(row.keys() >= fields for fields in ({"peer", "at"}, {"shard", "bytes"}, {"shown", "next"})):
+        return "this is output of `inspect scan --json`, which does not keep keys and values exactly: run it with --at"
+    name = without_secrets(min(row.keys() - _FIELDS))
+    return f"unknown field {name!r:.60}; a row has key or key_base64, value or value_base64, and optionally expires_ms"
+
+
+def _bytes_in(row: dict[str, Any], plain: str, encoded: str) -> bytes:
+    if (plain in row) == (encoded in row):
+        raise BadText(f"the row has both {plain} and {encoded}" if plain in row else f"the row has no {plain}")
+    name = plain if plain in row else encoded
+    text = row[name]
+    if type(text) is not str:
+        raise BadText(f"{name} must be a JSON string")
+    try:
+        return text.encode() if name is plain else from_base64(name, text)
+    except UnicodeEncodeError:
+        raise BadText(f"{plain} is not valid Unicode: use {encoded} for binary data") from None
