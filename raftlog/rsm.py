@@ -63,7 +63,7 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import Entry, EntryKind, LogId, Membership
 from shardkv.store.engine import CorruptRecord, ReadTxn, Writer, WriteTxn
 from shardkv.store.failpoints import durable_step
-from shardkv.store.overlay import Overlay
+from shardkv.store.overlay import Layers, Overlay
 
 FLUSH = durable_step("flush", "applied effects")
 
@@ -150,6 +150,9 @@ class Rsm:
         self.on_state_hash: Callable[[LogId, bytes], None] | None = None
         """Called with the state's hash at the positions where peers compare their states (see
         `shardkv.raftlog.integrity`)."""
+        self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
+        """Called inside the transaction of each flush, on the writer's thread. It gets the state before the flush, the
+        entries applied since, their effects, and the function that writes these, which it must call."""
         self._open()
 
     def _open(self) -> None:
@@ -159,6 +162,7 @@ class Rsm:
             self.time_ms = read_time(txn)
             """The group's time at `applied`."""
         self.flushed = self.applied
+        self._unrecorded: list[Entry] = []
         self.live = SlotEngine(self.writer.engine, self.machine.tables, self.slot)
         self.overlay = Overlay(self.live)
         self._sessions = Sessions(self.machine, self.overlay, sessions_max=self.sessions_max)
@@ -199,6 +203,8 @@ class Rsm:
             if entry.kind is EntryKind.MEMBERSHIP:
                 self.membership = membership_at(entry.id.index)
             self.applied = entry.id
+            if self.record_flush is not None:
+                self._unrecorded.append(entry)
             if entry.id.index % EVERY == 0 and self.on_state_hash is not None:
                 self.on_state_hash(entry.id, self.state_hash())
             if ours is not None:
@@ -247,11 +253,19 @@ class Rsm:
         time_ms = self.time_ms
         live, overlay = self.live, self.overlay
         self.flushing = applied
+        record, entries, changes = self.record_flush, self._unrecorded, overlay.frozen
+        self._unrecorded = []
 
-        def job(txn: WriteTxn) -> None:
+        def store(txn: WriteTxn) -> None:
             write(live.on(txn))
             write_applied(txn, applied, membership, state_hash)
             write_time(txn, time_ms)
+
+        def job(txn: WriteTxn) -> None:
+            if record is None:
+                store(txn)
+            else:
+                record(live.on(txn), entries, changes, partial(store, txn))
 
         def done(_: None) -> None:
             if overlay is not self.overlay:

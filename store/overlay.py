@@ -282,6 +282,10 @@ class Overlay:
         self._active_bytes += self._active[table].put_all(doomed)
         return len(doomed)
 
+    def restore(self, table: str, rows: Sequence[Item]) -> None:
+        """Give each key this payload, or none, whatever it has now. No key may occur twice."""
+        self._active_bytes += self._layers(table)[0].put_all(rows)
+
     # --- flushing ------------------------------------------------------------------------------------------------
 
     def freeze(self) -> Callable[[WriteTxn], None]:
@@ -310,6 +314,11 @@ class Overlay:
                     txn._put_rows(table, rows)
 
         return job
+
+    @property
+    def frozen(self) -> Layers:
+        """The writes of the flush under way."""
+        return self._flushing or {}
 
     def flushed(self) -> None:
         """The frozen writes are durable: read the newest commit, and drop them."""

@@ -2,6 +2,7 @@
 
     log/              the peer's promises: its term, its vote, its log
     state/            the applied state, which can be rebuilt
+    past/             the recent past, only for `shardkv inspect` (`shardkv.peer.past`)
     state.damaged/    the last damaged state/, kept for people who want to examine it
 
 **The rule**: if log/ cannot be repaired, the peer does not start (see `shardkv.raftlog.recovery`). It may have voted
@@ -247,6 +248,7 @@ async def watch_disk(
     trouble: Callable[[str], Any],
     fatal: Callable[[BaseException], Any],
     shrink: Callable[[], Any] = lambda: None,
+    make_room: Callable[[], Any] = lambda: None,
     on_free: Callable[[int], Any] = lambda free_bytes: None,
 ) -> None:
     """Check the disk until the peer ends.
@@ -257,6 +259,7 @@ async def watch_disk(
     * `fatal`: told why the peer must end: a commit does not return, or the directory is gone. Then the function
       returns.
     * `shrink`: called when shrinking an engine would free enough space.
+    * `make_room`: called before each look, so that space which can be freed raises no alarm.
     * `on_free`: told at each look how many bytes the engines can still grow.
     """
     monitors = [SpaceMonitor(engine, directory) for engine in engines]
@@ -264,6 +267,7 @@ async def watch_disk(
     short = ""
     looked = trio.current_time()
     while True:
+        make_room()
         try:
             spaces = [monitor.look() for monitor in monitors]
             before, short = short, shortage(spaces)

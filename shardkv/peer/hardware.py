@@ -5,12 +5,15 @@ The simulator gives a peer other ones (`shardkv.tools.sim.hardware`). All the re
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from random import Random
 from typing import Any
 
 from shardkv.peer.disk import PeerDisk, PeerEngine, PeerWriter, open_disk
+from shardkv.peer.past import PastKeeper
+from shardkv.peer.past_format import FOLDER
 from shardkv.peer.replica import Event, die, wall_ms
 from shardkv.peer.settings import PeerSettings
 from shardkv.raftlog.config import RaftConfig
@@ -20,6 +23,7 @@ from shardkv.raftlog.rsm import Rsm
 from shardkv.raftlog.types import InitialState
 from shardkv.store.engine import Writer
 from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.segments import DiskFiles, Files
 from shardkv.store.space import make_ballast
 from shardkv.store.writer import ThreadWriter
 
@@ -39,9 +43,14 @@ class Hardware:
 
     def open(self, settings: PeerSettings, machine: StateMachine, damage: str) -> PeerDisk:
         """See `open_disk`."""
+        PastKeeper(self.past_files(settings), machine.tables, sys.maxsize).trim()  # a start needs free space
         disk = open_disk(settings.directory, settings.stamp("log"), machine, self.wall_ms(), damage, settings.map_bytes)
         make_ballast(settings.directory)
         return disk
+
+    def past_files(self, settings: PeerSettings) -> Files:
+        """Where the peer keeps its recent past."""
+        return DiskFiles(settings.directory / FOLDER)
 
     def writer(
         self, engine: PeerEngine, name: str, fatal: Callable[[BaseException], Any], **options: float

@@ -259,6 +259,7 @@ class _Host:
             trouble=replica.trouble,
             fatal=replica.fatal,
             shrink=replica.ask_to_shrink,
+            make_room=replica.make_room,
             on_free=self._note_free,
         )
 

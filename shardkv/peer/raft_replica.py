@@ -25,6 +25,7 @@ from shardkv.peer.exports import ExportKeeper
 from shardkv.peer.followers import LOOK_S, FollowerWatch
 from shardkv.peer.hardware import Hardware
 from shardkv.peer.members import GroupMembers, decode_members
+from shardkv.peer.past import PastKeeper
 from shardkv.peer.replica import ConfigOf, Event, Replica
 from shardkv.peer.settings import PeerSettings
 from shardkv.peer.status import WAS_OLD, WRITES_LOST, ReplicaStatus
@@ -165,6 +166,8 @@ class RaftReplica(Replica):
         self.engines = (disk.log, disk.state)
         self.writers = ((self._log, STATE_STALL_S), (state, STATE_STALL_S))  # the core watches the saves of log/
         self.rsm = hardware.rsm(machine, state)
+        self._past = PastKeeper(hardware.past_files(settings), machine.tables, settings.past_bytes)
+        self._past.attach(self.rsm)
         with disk.log.read() as txn:
             disk_ids = read_disk_ids(txn, disk.initial.hard.mode)
         self._report_recovered(disk.initial, config_of)
@@ -251,6 +254,10 @@ class RaftReplica(Replica):
         if trio.current_time() >= self._shrink_from and not self.forked():
             self.trouble("restarts to give the space of deleted data back to the disk")
             self.shrink.set()
+
+    def make_room(self) -> None:
+        """See `Replica`."""
+        self._past.trim()
 
     def on_shortage(self, text: str) -> None:
         """See `Replica`."""
@@ -378,6 +385,7 @@ class RaftReplica(Replica):
                 "found": scrub.found,
                 "repaired": scrub.repaired,
             },
+            "past": {"bytes": self._past.size_bytes, "budget_bytes": self._past.budget, "problem": self._past.problem},
             "members": [
                 [peer, status.membership.is_voter(peer), self.address_of(peer)]
                 for peer in sorted(status.membership.peers)

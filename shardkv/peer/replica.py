@@ -182,6 +182,9 @@ class Replica(ABC):
 
     # --- what every replica does -------------------------------------------------------------------------------------
 
+    def make_room(self) -> None:  # noqa: B027
+        """If the disk is short of space, delete what the peer can do without."""
+
     @abstractmethod
     def on_shortage(self, text: str) -> None:
         """Set `shortage`. While there is one, only deletes are accepted."""

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from shardkv.store.stamp import Stamp
 
 
+PAST_BYTES = 128 << 20
+
 FOUNDS = ("cluster", "group")
 """With the first, a new shard group also makes the cluster's first configuration."""
 
@@ -37,6 +39,8 @@ class Tuning:
     """The shortest election timeout. The longest is twice that."""
     heartbeat_ms: int = HEARTBEAT_MS
     """The time between two heartbeats of a leader."""
+    past_bytes: int = PAST_BYTES
+    """How much of its recent past a peer keeps for `shardkv inspect`. With 0 it keeps none."""
 
 
 @dataclass(frozen=True)

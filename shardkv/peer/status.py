@@ -119,6 +119,15 @@ class ScrubStatus(TypedDict):
     repaired: int
 
 
+class PastStatus(TypedDict):
+    """Of the recent past that the peer keeps (`shardkv.peer.past`)."""
+
+    bytes: int
+    budget_bytes: int
+    problem: str
+    """Why the last flush was not recorded; "" if it was."""
+
+
 class ReplicaStatus(TypedDict):
     """The peer in its group; see `shardkv.raftlog.node.NodeStatus`. A kvsrv says that it leads, with an empty log, and
     leaves out the optional keys."""
@@ -151,6 +160,7 @@ class ReplicaStatus(TypedDict):
     needs_snapshot: NotRequired[bool]
     repaired: NotRequired[list[str]]
     """What the last start has repaired."""
+    past: NotRequired[PastStatus]
     scrub: NotRequired[ScrubStatus]
     members: NotRequired[list[list[Any]]]
     """The group's membership in its log, as `Member`s."""

@@ -46,7 +46,7 @@ def status(connect: str | None, folder: Path, as_json: bool) -> None:
     --json: one object per peer: name gid peer address state pid denied problems survives unserved unfinished, and of one that
     answers role term leader commit applied flushed last base log_from snapshots state_hash boot requests_sent log_bytes
     pending_bytes shards map_used_bytes no_space health diverged agreed recover_to needs_snapshot repaired scrub port version
-    level level_max members followers controllers_unheard_s refusal free_bytes.
+    past level level_max members followers controllers_unheard_s refusal free_bytes.
     """
     from shardkv.tools.cluster.copies import copy_text, running_elsewhere
     from shardkv.tools.cluster.local import LocalCluster

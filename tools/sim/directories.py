@@ -10,12 +10,14 @@ from functools import partial
 from pathlib import Path
 from tempfile import mkdtemp
 
+from shardkv.peer.past_format import FOLDER as PAST_FOLDER
 from shardkv.raftlog.storage import format_of
 from shardkv.raftlog.types import LEVEL
 from shardkv.store.engine import StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.memory_engine import MemoryDisk
 from shardkv.store.records import open_record
+from shardkv.store.segments import DiskFiles
 from shardkv.store.stamp import KEY as STAMP_KEY
 from shardkv.store.stamp import Stamp
 from shardkv.tools.inspect.api import DiskError, Entry, Peer, State, open_peer
@@ -43,6 +45,9 @@ def write_directories(groups: Iterable[SimGroup], folder: Path) -> list[Path]:
                     )
                     LmdbEngine.create(folder / name / kind, tuple(disk.tables), stamp, partial(_fill, disk))
                     made.add(folder / name)
+            if folder / name in made and (past := world._pasts.get(name)) is not None:
+                for number in past.sizes():
+                    DiskFiles(folder / name / PAST_FOLDER).append(number, past.read(number))
     return sorted(made)
 
 

@@ -24,6 +24,7 @@ from shardkv.peer.address_report import AddressReport
 from shardkv.peer.admin import answer_change, answer_upgrade, levels_of
 from shardkv.peer.calls import Call, Checker, Gate, refuse_unknown
 from shardkv.peer.host import Service
+from shardkv.peer.past import PastKeeper
 from shardkv.peer.raft_replica import RaftReplica
 from shardkv.peer.replica import Replica
 from shardkv.peer.server import GroupServer
@@ -218,6 +219,7 @@ class SimGroup:
         self.crash(peer)
         for place in [place for place in self._world._disks if place[0] == self.names[peer]]:
             del self._world._disks[place]
+        self._world._pasts.pop(self.names[peer], None)
 
     async def _start_empty(self, peer: int, *, found: str = "", heal: bool = False) -> None:
         """In a world with TCP: lose the disks of a peer, and run it as `serve` without a file does. Returns when it has
@@ -341,6 +343,7 @@ class SimGroup:
             lease_reads=self._reads_by_lease(peer, config),
             level=self._membership.level,
             config=config,
+            past_bytes=self._world._past_bytes,
             node_limits=self._limits,
         )
 
@@ -406,6 +409,7 @@ class SimGroup:
         forming = self._forming(host, node, initial)
         server = None
         if isinstance(machine, VersionedMachine):
+            PastKeeper(hardware.past_files(), machine.tables, world._past_bytes).attach(rsm)
             server = GroupServer(node, machine, self._address_of, methods=methods_of(self._gid))
             server.extra = partial(self._for_a_backup, peer, ShardViews(node, server))
             turn = node.at_once(server.on_requests, alone=True) if world._turns_at_once else server.on_requests

@@ -21,6 +21,7 @@ from shardkv.raftlog.storage import fill_state, state_tables
 from shardkv.raftlog.types import InitialState
 from shardkv.store.engine import Writer
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.segments import MemoryFiles
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.world import SimWorld
@@ -72,6 +73,10 @@ class SimHardware(Hardware):
             disks[name, "state"] = empty_state(machine)
 
         return PeerDisk(log, *with_state(log, directory, damage, opened, renew))
+
+    def past_files(self, settings: PeerSettings | None = None) -> MemoryFiles:
+        """See `Hardware`."""
+        return self._world._pasts.setdefault(self._host.name, MemoryFiles())
 
     def writer(
         self, engine: PeerEngine, name: str, fatal: Callable[[BaseException], Any], **options: float

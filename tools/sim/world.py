@@ -14,7 +14,9 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.errors import leaves
+from shardkv.peer.settings import PAST_BYTES
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.segments import MemoryFiles
 from shardkv.tools.common.cuts import Link
 from shardkv.tools.common.scheduler import seeded_scheduler
 from shardkv.tools.harness.crash_points import down_lines
@@ -54,6 +56,8 @@ class SimWorld:
         self.net.on_event = self._trace.add
         self._disk_conditions = disk
         self._disks: dict[tuple[str, str], MemoryDisk] = {}
+        self._pasts: dict[str, MemoryFiles] = {}
+        self._past_bytes = PAST_BYTES
         self._clocks: dict[str, Callable[[], float]] = {}
         """The monotonic clocks of hosts whose clock runs too fast or too slow."""
         self.wall_offsets_s: dict[str, float] = {}

@@ -65,7 +65,7 @@ def test_the_stored_state_carries_on_where_the_log_is_compacted(past: Past, tmp_
             assert summary(directory, index)["state_hash"] == state_hash
     code, rows, err = replay(directory, "--to-index", APPLIED - 1)
     assert (code, rows, len(err.splitlines())) == (3, [], 1)
-    assert f"the log begins after {COMPACTED}, the state is as of {APPLIED}; give --export" in err
+    assert f"the log begins after {COMPACTED}, the earliest state is as of {APPLIED}; give --export" in err
     assert replay(directory, "--to-index", "applied")[1][0]["compared"] == "hash"
 
 

@@ -20,6 +20,7 @@ from shardkv.raftlog.recovery import recover
 from shardkv.raftlog.storage import LOG_TABLES, fill_log, fill_log_recovering
 from shardkv.raftlog.types import LogId
 from shardkv.store.memory_engine import MemoryDisk, MemoryEngine
+from shardkv.store.segments import MemoryFiles
 from shardkv.tools.cluster.files.settings import operators_token
 from shardkv.tools.sim.disk import SimWriter
 from shardkv.tools.sim.hardware import empty_state
@@ -44,6 +45,9 @@ class InMemory(Hardware):
     def open(self, settings: PeerSettings, machine: StateMachine, damage: str) -> PeerDisk:
         log, state = map(MemoryEngine, self._disks)
         return PeerDisk(log, state, recover(log, state, self.wall_ms()))
+
+    def past_files(self, settings: PeerSettings) -> MemoryFiles:
+        return MemoryFiles()
 
     def writer(self, engine: Any, name: str, fatal: Callable[[BaseException], Any], **options: float) -> SimWriter:
         world = self._world

@@ -27,7 +27,7 @@ from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, safe
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, safe
 
 KINDS = [*(kind.name.lower() for kind in EntryKind), *(kind.__name__.lower() for kind in get_args(Command))]
 KINDS += ["copy", "drop", "lock", "renew", "unlock", "change", "addresses", "tokens", "repairs"]
@@ -49,8 +49,9 @@ def info(directories: list[Path], as_json: bool) -> None:
     --json: one object per peer: name directory running cluster gid peer incarnation format engine store boot term
     vote mode recover_to highest hard_copies commit base first last applied membership learners intent slot state_hash
     state_hash_now without_state without_log config config_committed shards records records_wrong checksums recovers
-    {text snapshot entries later later_text contradiction} and, of log and state, _used_bytes _free_bytes
-    _map_bytes _map_percent _txnid _readers. Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
+    {text snapshot entries later later_text contradiction} past {first time_ms bytes} and, of log and state,
+    _used_bytes _free_bytes _map_bytes _map_percent _txnid _readers.
+    Exit code 1 if a record is damaged, if log/ and state/ do not fit together,
     or if one of them cannot be used (without_log or without_state says why).
     """
     found, worst = read_each(lambda place: (place, peer_info(place)), directories)
@@ -75,6 +76,10 @@ def _print_info(place: Path, found: Row) -> None:
             peer = AtHand(place)
             if peer.committed > recovers["snapshot"] + recovers["entries"]:
                 click.echo(f"  the disks at hand show that the entries up to {peer.committed} are committed")
+    if past := found.get("past"):
+        since = f" ({clock(past['time_ms'])} UTC)" if past["time_ms"] else ""
+        first = f"entry {past['first'][1]}{since}" if past["first"][1] else "the beginning"
+        click.echo(f"  earlier states can be read back to {first}")
     table = Table(title=None if recovers else found["name"], show_header=False, title_justify="left")
     for key, value in found.items():
         if value is not None and key != "recovers":
@@ -86,6 +91,8 @@ _LABELS = {"config": "config in the snapshot", "shards": "shards in the snapshot
 
 
 def _info_lines(key: str, value: Any) -> list[str]:
+    if key == "past":
+        return ["past/ cannot be read" if value["bytes"] is None else f"{value['bytes']} bytes"]
     if key == "shards":
         return [f"{s}: {state}, num {num}, {rows} rows" for s, state, num, _, rows, *_ in value] or ["none"]
     if key in ("config", "config_committed"):

@@ -19,7 +19,19 @@ from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
 from shardkv.store.stamp import Stamp, read_stamp
 from shardkv.tools.cluster.files.claim import INSIDE, REPLACED
 
-OWN_NAMES = ("log", "state", "ballast", "tokens", "addresses", "epoch", "retired", "forked", "exports", "repair")
+OWN_NAMES = (
+    "log",
+    "state",
+    "ballast",
+    "tokens",
+    "addresses",
+    "epoch",
+    "retired",
+    "forked",
+    "exports",
+    "past",
+    "repair",
+)
 """What a peer has in its directory, without the suffixes that some of these get. The log comes first."""
 
 

@@ -15,7 +15,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from shardkv.peer.settings import FOUNDS
+from shardkv.peer.settings import FOUNDS, PAST_BYTES
 from shardkv.raftlog.config import ELECTION_MOST_MS, ELECTION_MS, HEARTBEAT_MOST_MS, HEARTBEAT_MS
 from shardkv.raftlog.net.access import TOKEN_BYTES
 from shardkv.raftlog.net.address import address_text
@@ -193,6 +193,14 @@ TUNING = (
         follows=True,
         up="The time between heartbeats in a new cluster; at most a third of the election time-out.",
         init="The time between heartbeats; at most a third of the election time-out.",
+    ),
+    Setting(
+        "past_bytes",
+        integer(0, 1 << 40),
+        PAST_BYTES,
+        follows=True,
+        up="Bytes of its recent past that each peer of a new cluster keeps for `inspect`; 0 for none.",
+        init="Bytes of its recent past that each peer keeps for `inspect`; 0 for none.",
     ),
 )
 """What is chosen for a whole cluster, and may differ for a single peer."""

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from shardkv.config import NSHARDS
+from shardkv.peer.past_format import FOLDER
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import (
     EMPTY,
@@ -21,11 +22,13 @@ from shardkv.raftlog.storage import (
 from shardkv.raftlog.types import Mode
 from shardkv.store.data_file import read_file_sizes
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
+from shardkv.store.segments import DiskFiles
 from shardkv.tools.inspect.read.directory import OpenPeer, open_either, open_log
 from shardkv.tools.inspect.read.readable import ends, indexes
 from shardkv.tools.inspect.read.shard_count import shard_count
 from shardkv.tools.inspect.read.state import Moment, joins, moment
 from shardkv.tools.inspect.read.verify import damaged_records, record_count
+from shardkv.tools.inspect.read.window import open_window
 from shardkv.tools.inspect.words import Row, counted, named
 
 WRONG_MAX = 10
@@ -35,7 +38,7 @@ KEYS = (
     *("name", "directory", "running", "cluster", "gid", "peer", "incarnation", "format", "engine", "store", "boot"),
     *("term", "vote", "mode", "recover_to", "highest", "hard_copies", "commit", "base", "first", "last", "applied"),
     *("membership", "learners", "intent", "slot", "state_hash", "state_hash_now", "without_state", "without_log"),
-    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers"),
+    *("config", "config_committed", "shards", "records", "records_wrong", "checksums", "recovers", "past"),
 )
 """The keys of `info --json`, in their order. Then come the sizes of log and state."""
 
@@ -49,7 +52,7 @@ def info(directory: Path) -> Row:
     is the configuration in the stored state, `config_committed` the one after the log up to the durable commit.
     `without_state` says why state/ cannot be used; then nothing else is known of it. So does `without_log` for log/.
     The sizes are those of the map, of what is used of it, and of what is free again in that. `first` and `last` are
-    entries that can be read. For `recovers`, see `recovers`.
+    entries that can be read. For `recovers`, see `recovers`, and for `past`, see `_past`.
     """
     with open_either(directory) as peer:
         wrong = list(damaged_records(peer))
@@ -61,7 +64,7 @@ def info(directory: Path) -> Row:
             "checksums": f"{len(wrong)} records are wrong" if wrong else "all records pass",
         }
         if not peer.without_state:
-            found |= _state(peer)
+            found |= _state(peer) | {"past": _past(peer) if "log" in peer.engines else None}
         found["recovers"] = recovers(peer, found)
         for kind, engine in peer.engines.items():
             sizes, map_bytes = engine.info(), read_file_sizes(engine.path).map_bytes
@@ -141,6 +144,16 @@ def _state(peer: OpenPeer) -> Row:
             return found | {"shards": [list(row) for row in table]}
         committed = None if peer.without_log else committed_configuration(peer)
         return found | {"config": _configuration(now, shards), "config_committed": committed}
+
+
+def _past(peer: OpenPeer) -> Row:
+    """{first, time_ms, bytes}: the position and the time of the earliest state in the peer's window, and the size of past/.
+    The time is null if no command comes before that state."""
+    size = None
+    with suppress(OSError):
+        size = sum(DiskFiles(peer.directory / FOLDER).sizes().values())
+    with open_window(peer) as window:
+        return {"first": list(window.first), "time_ms": window.time_ms or None, "bytes": size}
 
 
 def committed_configuration(peer: OpenPeer) -> Row:

@@ -1,7 +1,8 @@
-"""A peer's past, entry by entry, as far back as its log and its exports reach, with what each operation did.
+"""A peer's past, entry by entry, as far back as its log, its `window` and its exports reach, with what each operation did.
 
 What an operation did is found by applying it to the state before it. The states to begin with are the empty one, those
-of the exports, and the stored one. Between them there may be entries without a known state. For those, only the replies
+of the exports, the first one of the window, and the stored one. Between them
+there may be entries without a known state. For those, only the replies
 are known that a session still remembers. `Past.limits` says where that is so, and which entries are gone.
 """
 
@@ -28,6 +29,7 @@ from shardkv.tools.inspect.read.directory import OpenPeer, View, open_peer
 from shardkv.tools.inspect.read.readable import Gap, indexes, readable_entries
 from shardkv.tools.inspect.read.replay import Reach, check_reaches, imported, own_state, reach, reach_in
 from shardkv.tools.inspect.read.state import HELD, Player, joins, need_shards, overlaid, reply_row, session_of
+from shardkv.tools.inspect.read.window import Window, open_window
 from shardkv.tools.inspect.read.wording import has_written, outcome_words
 from shardkv.tools.inspect.shortage import is_shortage
 from shardkv.tools.inspect.words import Row, position
@@ -100,6 +102,9 @@ class Past:
         if here.base.index == 0 or self._since > here.stored.index:
             return []
         kept = kept_exports(self._peer.directory)
+        with open_window(self._peer, self._shards) as window:
+            if kept and window.start_for(self._since - 1).index < max(self._since, 1):
+                return []
         first = max((index for index in kept if index < self._since), default=0)
         return [path for index, path in kept.items() if index >= first]
 
@@ -122,13 +127,19 @@ class Past:
         low = min(low, there.base.index + 1) if low <= high else there.base.index + 1
         last = there.last if source is self._peer else min(there.committed, there.last)
         self._check_joint(view, there, name)
-        if self._since > there.stored.index > self._done:
-            self._done, self._player = there.stored.index, None
+        window = Window(source, view, self._shards)
+        kept = self._kept_from(window, there, low)
+        if self._since > kept > self._done:
+            self._done, self._player = kept, None
         elif self._done == 0 and low == 1:
             self._player = self._held.enter_context(own_state(source, self._shards))
             self.start = "an empty state"
             if source is not self._peer:
                 self.start += f", then {name}, as of index {there.stored.index}"
+        if kept < there.stored.index:
+            self.start = self.start or f"the kept past, as of index {kept}"
+            yield from self._entries(source, view, kept, quietly=True)
+            yield from self._kept(window, there.stored.index)
         self.start = self.start or f"{name}, as of index {there.stored.index}"
         yield from self._entries(self._peer, view, low - 1, quietly=True)
         yield from self._entries(source, view, min(there.stored.index, last))
@@ -139,6 +150,23 @@ class Past:
             self._held = stack.pop_all()
             yield self._player
         yield from self._entries(source, view, last)
+
+    def _kept_from(self, window: Window, there: Reach, low: int) -> int:
+        """The index from which the kept past is used. It is that of the stored state if a replay from an export or from
+        entry 1 is at hand, and no work can be saved."""
+        if self._done + 1 >= max(low, self._since) and (self._player is not None or self._done == 0):
+            return there.stored.index
+        kept = window.start_for(max(self._done, self._since - 1)).index
+        return there.stored.index if low == 1 and not 0 < kept < self._since else kept
+
+    def _kept(self, window: Window, stored: int) -> Iterator[Step | Player]:
+        """The entries of the kept past that have not come yet."""
+        if self._done < stored:
+            with window.player_at(self._done) as player:
+                yield player
+                for entry in window.kept_entries(self._done + 1, stored):
+                    yield Step(entry, player, window.view)
+            self._done, self._player = stored, None
 
     def _check_joint(self, view: View, there: Reach, name: str) -> None:
         """The entries so far must lead to those of this log."""

@@ -4,7 +4,7 @@ The log can be applied to one of these states:
 
 * an empty one, if the log still has its first entry;
 * that of an export, which the user names or the peer has kept;
-* the stored state of the peer, for the entries after it.
+* the stored state of the peer, for the entries after it, and for those in its `window` before it.
 
 With the first two, the state is built in a temporary directory from nothing but the entries. If it is then equal to
 the stored state, that one is right. The two are compared at the index of the stored state: their hashes, and row by
@@ -55,6 +55,7 @@ from shardkv.tools.inspect.read.state import (
     rows,
 )
 from shardkv.tools.inspect.read.token_names import without_verifiers
+from shardkv.tools.inspect.read.window import Window, open_window
 from shardkv.tools.inspect.words import Row, position, shown
 from shardkv.tools.inspect.write.export import import_peer
 
@@ -190,7 +191,7 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
     index = _index(target, here)
     from_stored = target.export is None and (here.base.index > 0 or index > here.last)
     exports = kept_exports(peer.directory) if from_stored else {}
-    if exports and index < here.stored.index:
+    if exports and index < here.stored.index and not _in_window(peer, target, index):
         with _from_kept_exports(peer, target, index, exports) as (then, summary):
             yield then, summary | {"stored": list(here.stored), "stored_hash": here.stored_hash.hex()}
         return
@@ -205,6 +206,11 @@ def replayed(peer: OpenPeer, target: Target) -> Iterator[tuple[Moment, Row]]:
         )
         summary = _summary(then, reached, max(here.committed, target.committed))
         yield then, {**summary, **_comparison(peer, here, then, from_stored)}
+
+
+def _in_window(peer: OpenPeer, target: Target, index: int) -> bool:
+    with open_window(peer, target.shards) as window:
+        return window.start_for(index).index <= index
 
 
 @contextmanager
@@ -284,16 +290,22 @@ def _from_start(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
 
 @contextmanager
 def _from_stored(peer: OpenPeer, target: Target) -> Iterator[_Reached]:
-    """The stored state and the log after it, both as of one moment."""
+    """The stored state, with the log after it or the kept past before it, all as of one moment."""
     with peer.view(target.shards) as view:
         assert view.log is not None
         here = reach_in(view)
         to, stored = _index(target, here), here.stored
         if to < stored.index:
-            raise NotThere(
-                f"index {to} cannot be reached: the log begins after {here.base.index}, the state is as of "
-                f"{stored.index}; give --export a file as of {to} or before"
-            )
+            window = Window(peer, view, target.shards)
+            first = window.start_for(to).index
+            if to < first:
+                raise NotThere(
+                    f"index {to} cannot be reached: the log begins after {here.base.index}, the earliest state is as of "
+                    f"{first}; give --export a file as of {to} or before"
+                )
+            with window.player_at(to) as player:
+                yield _Reached(here, player, f"the kept past, as of index {first}", first)
+            return
         with overlaid(view) as player:
             for entry in player.catch_up(view.log, to):
                 need_shards(peer, target.shards, entry)

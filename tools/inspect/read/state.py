@@ -73,12 +73,22 @@ class OneView:
 
 class Player:
     """Applies entries to a state as a peer does. `at` is the position of the last one. The effects stay in memory, or
-    with `spill` go to that engine, which is also the one that is read. Call `close` at the end."""
+    with `spill` go to that engine, which is also the one that is read. Unless it is `bounded`, the caller limits how
+    much is applied. Call `close` at the end."""
 
-    def __init__(self, machine: VersionedMachine, engine: Readable, at: LogId, spill: SlotEngine | None = None) -> None:
+    def __init__(
+        self,
+        machine: VersionedMachine,
+        engine: Readable | Overlay,
+        at: LogId,
+        spill: SlotEngine | None = None,
+        *,
+        bounded: bool = True,
+    ) -> None:
         self.machine = machine
         self.at = at
-        self._overlay = Overlay(engine)
+        self._overlay = engine if isinstance(engine, Overlay) else Overlay(engine)
+        self._bounded = bounded
         self._sessions = Sessions(machine, self._overlay)  # a new one would count all long replies again
         self._time_ms = read_time(self._overlay)
         self._level = FIRST_LEVEL
@@ -113,7 +123,7 @@ class Player:
         """Limit the memory that is used. Call it between entries. Raises `StoreError` if there is too much and no
         `spill`."""
         if self._spill is None:
-            if self._overlay.size_bytes > OVERLAY_BYTES_MAX:
+            if self._bounded and self._overlay.size_bytes > OVERLAY_BYTES_MAX:
                 raise StoreError(
                     f"the log up to {position(self.at)} has too many effects for memory: use inspect replay"
                 )

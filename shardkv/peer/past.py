@@ -1,0 +1,127 @@
+"""Keeps a peer's recent past, so that `shardkv inspect` can show states from before the last compaction.
+
+The piece of a flush (`shardkv.peer.past_format`) is written on the writer thread of state/, before the flush commits. So a
+killed peer leaves no gap. It is not synced, and no client waits for it.
+
+**The rule**: the peer never reads its past, and no failure to write it stops a flush. It only ends the window.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+
+from shardkv.peer.past_format import Kind, checkpoint, frame
+from shardkv.raftlog.codec import pack_entry
+from shardkv.raftlog.rsm import Rsm
+from shardkv.raftlog.types import Entry
+from shardkv.store.engine import ReadTxn, StoreError
+from shardkv.store.overlay import Layers
+from shardkv.store.segments import Files, Segments
+from shardkv.store.space import DISK_RESERVE_BYTES
+
+SPARE_BYTES = 4 * DISK_RESERVE_BYTES
+"""The past shrinks to leave this much of the disk free, which is more than any space alarm needs."""
+FRAME_BYTES, FRAME_ITEMS = 1 << 20, 1024
+"""A frame ends when it has reached either. Old values are never all in memory: a few deletes can remove gigabytes."""
+
+
+class PastKeeper:
+    """Writes the past of one peer, whose state machine has these `tables`, within `budget` bytes."""
+
+    def __init__(self, files: Files, tables: Sequence[str], budget: int) -> None:
+        self.budget = budget
+        self.problem = ""
+        """Why the last flush was not recorded; "" if it was."""
+        self._files, self._tables = files, tables
+        self._segments: Segments | None = None
+        self._lock = threading.Lock()
+
+    def attach(self, rsm: Rsm) -> None:
+        """Record its flushes. Call this before it applies an entry."""
+        self.trim()
+        if self.budget:
+            rsm.record_flush = self._record
+
+    @property
+    def size_bytes(self) -> int:
+        """How much is kept."""
+        segments = self._segments
+        return 0 if segments is None else segments.size_bytes
+
+    def _room(self) -> tuple[Segments, int]:
+        """The files, and how large they may be now."""
+        segments = self._segments = self._segments or Segments(self._files)
+        return segments, min(self.budget, segments.size_bytes + self._files.free_bytes() - SPARE_BYTES)
+
+    def trim(self) -> None:
+        """Delete what exceeds the budget, or what the disk cannot spare. It does not wait for a flush, which trims too."""
+        if self._lock.acquire(blocking=False):
+            try:
+                segments, room = self._room()
+                segments.trim(room)
+            except OSError as error:
+                self._segments, self.problem = None, str(error)
+            finally:
+                self._lock.release()
+
+    def _record(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers, write: Callable[[], None]) -> None:
+        """See `Rsm.record_flush`."""
+        with self._lock:
+            self.problem = self._append(self._before(txn, entries, changes), begins=True)
+            write()
+            self.problem = self.problem or self._append(self._after(txn), begins=False)
+
+    def _append(self, frames: Iterator[bytes], *, begins: bool) -> str:
+        """Returns the problem, if there is one."""
+        try:
+            segments, room = self._room()
+            if begins:
+                segments.rotate(room)
+            if all(segments.append(data, room) for data in _joined(frames)):
+                return ""
+        except (OSError, StoreError) as error:
+            self._segments = None
+            return str(error)
+        return "the disk is short of space" if room < self.budget else "one flush was larger than past_bytes"
+
+    def _before(self, txn: ReadTxn, entries: Sequence[Entry], changes: Layers) -> Iterator[bytes]:
+        yield frame(Kind.BEGIN, checkpoint(txn, self._tables))
+        packed, size = [], 0
+        for entry in entries:
+            packed.append(pack_entry(entry))
+            size += len(entry.data)
+            if size >= FRAME_BYTES or len(packed) >= FRAME_ITEMS or entry is entries[-1]:
+                yield frame(Kind.ENTRIES, packed)
+                packed, size = [], 0
+        yield from _old_rows(txn, "meta", [b"applied", b"time"])
+        for table, layer in changes.items():
+            yield from _old_rows(txn, table, list(layer.writes))
+
+    def _after(self, txn: ReadTxn) -> Iterator[bytes]:
+        yield frame(Kind.END, checkpoint(txn, self._tables))
+
+
+def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
+    done = 0
+    while done < len(keys):
+        payloads, size = [], 0
+        for key in keys[done : done + FRAME_ITEMS]:
+            payload = txn.get(table, key)
+            payloads.append(payload)
+            if payload and (size := size + len(payload)) >= FRAME_BYTES:
+                break
+        yield frame(Kind.ROWS, [table, keys[done : done + len(payloads)], payloads])
+        done += len(payloads)
+
+
+def _joined(frames: Iterator[bytes]) -> Iterator[bytes]:
+    """Small frames share one system call."""
+    some, size = [], 0
+    for one in frames:
+        some.append(one)
+        if (size := size + len(one)) >= FRAME_BYTES:
+            yield b"".join(some)
+            some, size = [], 0
+    if some:
+        yield b"".join(some)

@@ -1,0 +1,134 @@
+"""The format of past/, a peer's undo log. docs/reference/disk-format.md describes it.
+
+Each flush of state/ has one *piece*: the entries that it applied, and the old payload of each record that it changed.
+Undoing pieces, newest first, turns the stored state into earlier ones.
+
+**The rule**: a piece is used only if it is complete, and leads to exactly the state that is being undone (`Checkpoint`).
+So the piece of a flush that never committed is ignored, and a missing piece ends the window.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from shardkv.machine.group_machine import GARBAGE
+from shardkv.raftlog.codec import CodecError, array, dumps, loads_stored, unpack_entry, unpack_log_id
+from shardkv.raftlog.storage import read_applied, read_slot, read_time
+from shardkv.raftlog.types import Entry, LogId
+from shardkv.store.engine import ReadTxn
+from shardkv.store.records import prefix_stop
+from shardkv.store.segments import Files
+
+FOLDER = "past"
+"""Inside the peer's directory."""
+_VERSION = 1
+_HEAD = struct.Struct(">BBII")
+"""Of a frame: version, kind, length and CRC of its payload."""
+_GARBAGE_SCOPES = 4
+
+
+class Kind(IntEnum):
+    """Of a frame. A piece has them in this order."""
+
+    BEGIN = 1
+    ENTRIES = 2
+    ROWS = 3
+    END = 4
+
+
+class Checkpoint(NamedTuple):
+    """Identifies a state that was stored: its position, the group's time there, and a digest."""
+
+    at: LogId
+    time_ms: int
+    digest: bytes
+
+
+def checkpoint(txn: ReadTxn, tables: Sequence[str]) -> Checkpoint:
+    """That of the live slot of state/. Removing the rows of a deleted shard changes neither position nor state hash, so
+    the digest also covers how far that has come. Raises `StoreError`."""
+    applied, _, state_hash = read_applied(txn)
+    parts: list[Any] = [state_hash, read_slot(txn)]
+    for scope, _ in list(islice(txn.scan(GARBAGE, reverse=True), _GARBAGE_SCOPES)) if GARBAGE in tables else ():
+        parts += [next(txn.scan(table, scope, prefix_stop(scope)), (None,))[0] for table in tables]
+    return Checkpoint(applied, read_time(txn), blake2b(dumps(parts), digest_size=16).digest())
+
+
+def frame(kind: Kind, value: Any) -> bytes:
+    """Encode one frame."""
+    payload = dumps(value)
+    return _HEAD.pack(_VERSION, kind, len(payload), crc32(payload, kind)) + payload
+
+
+class Piece(NamedTuple):
+    """One flush. Its methods decode its frames, and raise `CodecError`."""
+
+    before: Checkpoint
+    after: Checkpoint
+    frames: list[tuple[int, bytes]]
+
+    def _values(self, kind: Kind) -> Iterator[Any]:
+        return (loads_stored(payload) for its_kind, payload in self.frames if its_kind == kind)
+
+    def entries(self) -> list[Entry]:
+        """The entries after `before`, up to `after`."""
+        found = [unpack_entry(one) for some in self._values(Kind.ENTRIES) for one in array(some)]
+        first = self.before.at.index + 1
+        if first + len(found) != self.after.at.index + 1 or any(one.index != n for n, one in enumerate(found, first)):
+            raise CodecError(f"{FOLDER}/ lacks some of the entries {first}..{self.after.at.index}")
+        return found
+
+    def rows(self) -> Iterator[tuple[str, list[tuple[bytes, bytes | None]]]]:
+        """A table, and some of its keys with their payloads at `before`. None means that the key did not exist."""
+        for value in self._values(Kind.ROWS):
+            table, keys, payloads = array(value, 3)
+            types = {*map(type, array(keys))} | ({*map(type, array(payloads, len(keys)))} - {type(None)})
+            if type(table) is not str or types - {bytes}:
+                raise CodecError(f"{FOLDER}/ has rows that are not bytes")
+            yield table, list(zip(keys, payloads, strict=True))
+
+
+def pieces_before(files: Files, state: Checkpoint) -> Iterator[Piece]:
+    """The pieces that lead to this state without a gap, newest first. Raises `OSError`."""
+    for number in reversed(files.sizes()):
+        with suppress(FileNotFoundError):  # a running peer has deleted it
+            for piece in reversed(list(_pieces(files.read(number)))):
+                if piece.after == state and piece.before.at <= state.at:
+                    state = piece.before
+                    yield piece
+
+
+def _pieces(data: bytes) -> Iterator[Piece]:
+    """The undamaged pieces of one file."""
+    offset = 0
+    frames: list[tuple[int, bytes]] = []
+    while offset + _HEAD.size <= len(data):
+        version, kind, length, crc = _HEAD.unpack_from(data, offset)
+        if version != _VERSION:
+            return
+        offset += _HEAD.size + length
+        payload = data[offset - length : offset]
+        if crc32(payload, kind) != crc:
+            frames = []
+        elif kind == Kind.BEGIN:
+            frames = [(kind, payload)]
+        elif kind == Kind.END and frames:
+            with suppress(CodecError):
+                yield Piece(_checkpoint(frames[0][1]), _checkpoint(payload), frames[1:])
+            frames = []
+        elif frames:
+            frames.append((kind, payload))
+
+
+def _checkpoint(payload: bytes) -> Checkpoint:
+    at, time_ms, digest = array(loads_stored(payload), 3)
+    if type(time_ms) is not int or not 0 <= time_ms < 1 << 63 or type(digest) is not bytes:
+        raise CodecError("not a checkpoint")
+    return Checkpoint(unpack_log_id(at), time_ms, digest)

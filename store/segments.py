@@ -1,0 +1,129 @@
+"""Numbered append-only files with a size budget: the oldest are deleted to make room.
+
+Nothing here is synced. A killed process loses at most the write in progress; a power cut may lose any recent write.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+from shardkv.store.directory import inheriting_owner
+from shardkv.store.space import disk_free
+
+SUFFIX = ".seg"
+SEGMENT_BYTES = 4 << 20
+SEGMENTS_LEAST = 32
+"""A small budget is divided into this many files, so deleting one gives up little of it."""
+
+
+class Files(Protocol):
+    """Where the segments are. Each method may raise `OSError`."""
+
+    def sizes(self) -> dict[int, int]:
+        """The size of each file, by ascending number."""
+        ...
+
+    def read(self, number: int) -> bytes: ...
+    def append(self, number: int, data: bytes) -> None: ...
+    def delete(self, number: int) -> None: ...
+    def free_bytes(self) -> int: ...
+
+
+class DiskFiles:
+    """`Files` in a folder, which the first write creates. Only its owner may read it."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def _path(self, number: int) -> Path:
+        return self._folder / f"{number:012}{SUFFIX}"
+
+    def sizes(self) -> dict[int, int]:
+        found = {}
+        for path in self._folder.iterdir() if self._folder.is_dir() else ():
+            if path.stem.isdecimal() and path == self._path(int(path.stem)) and path.is_file():
+                with suppress(FileNotFoundError):
+                    found[int(path.stem)] = path.stat().st_size
+        return dict(sorted(found.items()))
+
+    def read(self, number: int) -> bytes:
+        return self._path(number).read_bytes()
+
+    def append(self, number: int, data: bytes) -> None:
+        path, flags = self._path(number), os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
+        try:
+            handle = os.open(path, flags)
+        except FileNotFoundError:
+            with inheriting_owner(self._folder, path):
+                self._folder.mkdir(0o700, exist_ok=True)
+                handle = os.open(path, flags | os.O_CREAT, 0o600)
+        try:
+            while data:
+                data = data[os.write(handle, data) :]
+        finally:
+            os.close(handle)
+
+    def delete(self, number: int) -> None:
+        self._path(number).unlink(missing_ok=True)
+
+    def free_bytes(self) -> int:
+        return disk_free(self._folder.parent)
+
+
+class MemoryFiles:
+    """`Files` in memory, for simulated peers."""
+
+    def __init__(self) -> None:
+        self.files: dict[int, bytearray] = {}
+
+    def sizes(self) -> dict[int, int]:
+        return {number: len(data) for number, data in sorted(self.files.items())}
+
+    def read(self, number: int) -> bytes:
+        return bytes(self.files[number])
+
+    def append(self, number: int, data: bytes) -> None:
+        self.files.setdefault(number, bytearray()).extend(data)
+
+    def delete(self, number: int) -> None:
+        self.files.pop(number, None)
+
+    def free_bytes(self) -> int:
+        return sys.maxsize
+
+
+class Segments:
+    """Appends to the newest file. It starts with a new one, because the last one may end with half a write. Use it from
+    one thread at a time. Everything here may raise `OSError`; create a new object afterwards."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        self._sizes = files.sizes()
+        self._newest = max(self._sizes, default=0) + 1
+        self.size_bytes = sum(self._sizes.values())
+
+    def rotate(self, budget: int) -> None:
+        """Go on in a new file if the newest one is full."""
+        if self._sizes.get(self._newest, 0) > min(SEGMENT_BYTES, budget // SEGMENTS_LEAST):
+            self._newest += 1
+
+    def append(self, data: bytes, budget: int) -> bool:
+        """Make room and append. False if the newest file alone would exceed the budget: then all files are deleted."""
+        fits = self._sizes.get(self._newest, 0) + len(data) <= budget
+        self.trim(budget - len(data))
+        if fits:
+            self._files.append(self._newest, data)
+            self._sizes[self._newest] = self._sizes.get(self._newest, 0) + len(data)
+            self.size_bytes += len(data)
+        return fits
+
+    def trim(self, budget: int) -> None:
+        """Delete the oldest files until the rest fits."""
+        while self._sizes and self.size_bytes > budget:
+            oldest = next(iter(self._sizes))
+            self._files.delete(oldest)
+            self.size_bytes -= self._sizes.pop(oldest)
