@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from shardkv import lock as lock
     from shardkv import txn as txn
     from shardkv.client.api import Client as Client
-    from shardkv.client.api import SyncClient as SyncClient
-    from shardkv.client.api import SyncScan as SyncScan
-    from shardkv.client.api import SyncWatch as SyncWatch
-    from shardkv.client.api import connect as connect
-    from shardkv.client.api import connect_sync as connect_sync
+    from shardkv.client.connecting import connect as connect
+    from shardkv.client.connecting import connect_sync as connect_sync
     from shardkv.client.lock import Lock as Lock
     from shardkv.client.lock import SyncLock as SyncLock
     from shardkv.client.scan import Scan as Scan
+    from shardkv.client.sync import SyncClient as SyncClient
+    from shardkv.client.sync import SyncScan as SyncScan
+    from shardkv.client.sync import SyncWatch as SyncWatch
     from shardkv.client.watch import Watch as Watch
     from shardkv.config import ShardConfig as ShardConfig
     from shardkv.embedded import open as open
@@ -57,9 +57,9 @@ _HOMES = {
     "Client": "client.api",
     "Row": "replies",
     "Versioned": "replies",
-    "SyncClient": "client.api",
-    "connect": "client.api",
-    "connect_sync": "client.api",
+    "SyncClient": "client.sync",
+    "connect": "client.connecting",
+    "connect_sync": "client.connecting",
     "open": "embedded",
     "open_sync": "embedded",
     "ShardConfig": "config",
@@ -75,8 +75,8 @@ _HOMES |= {  # not in `__all__`: `from shardkv import *` must not replace the `L
     "Lock": "client.lock",
     "Scan": "client.scan",
     "SyncLock": "client.lock",
-    "SyncScan": "client.api",
-    "SyncWatch": "client.api",
+    "SyncScan": "client.sync",
+    "SyncWatch": "client.sync",
     "Watch": "client.watch",
 }
 __version__ = _VERSION

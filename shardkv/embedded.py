@@ -30,10 +30,12 @@ from typing import Any, Literal, Self
 
 import trio
 
-from shardkv.client.api import DEADLINE_S, Client, SyncClient, in_use, make_group_client
+from shardkv.client.api import DEADLINE_S, Client, make_group_client
 from shardkv.client.background import Background, closing
+from shardkv.client.connecting import in_use
 from shardkv.client.loop import loop
 from shardkv.client.opening import only_async_with
+from shardkv.client.sync import SyncClient
 from shardkv.codes import MAX_REASON_CHARS, Code, error
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
 from shardkv.machine.kv_machine import KvMachine, kvsrv_tables

@@ -11,7 +11,8 @@ loop, background                   a Trio loop for clients on asyncio and in thr
 presence                           a client of threads in each process, until it is dropped
 core                               a read or a write, until its outcome or its deadline
 options                            the arguments of `connect`
-api                                `connect` and `Client`
+api, sync                          `Client` and `SyncClient`
+connecting                         `connect` and `connect_sync`
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from shardkv.client.api import Client as Client
     from shardkv.client.api import Options as Options
-    from shardkv.client.api import SyncClient as SyncClient
-    from shardkv.client.api import SyncScan as SyncScan
-    from shardkv.client.api import SyncWatch as SyncWatch
-    from shardkv.client.api import connect as connect
-    from shardkv.client.api import connect_sync as connect_sync
+    from shardkv.client.connecting import connect as connect
+    from shardkv.client.connecting import connect_sync as connect_sync
     from shardkv.client.scan import Scan as Scan
+    from shardkv.client.sync import SyncClient as SyncClient
+    from shardkv.client.sync import SyncScan as SyncScan
+    from shardkv.client.sync import SyncWatch as SyncWatch
     from shardkv.replies import Row as Row
     from shardkv.replies import Versioned as Versioned
 
@@ -40,7 +41,7 @@ _NAMES = (
 if not TYPE_CHECKING:  # or a type checker would accept any name
 
     def __getattr__(name: str) -> Any:
-        """Load `api` when one of its names is first used. A peer needs only the callers."""
+        """Load a name when it is first used. A peer needs only the callers."""
         if name not in _NAMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module("shardkv.client.api"), name)
+        return getattr(import_module("shardkv.client.options" if name == "Options" else "shardkv"), name)

@@ -1,4 +1,4 @@
-"""The client of a cluster: `connect` on Trio and asyncio, `connect_sync` in scripts and threads.
+"""The calls of a client. `shardkv.client.connecting` and `shardkv.embedded` create one.
 
 All operations are methods of `Client`. They check their arguments, and `shardkv.client.core` makes the requests.
 
@@ -11,47 +11,32 @@ All operations are methods of `Client`. They check their arguments, and `shardkv
 
 from __future__ import annotations
 
-import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
-from functools import partial, wraps
-from random import Random, SystemRandom
-from threading import get_ident
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
-
-import trio
+from random import Random
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from shardkv import txn
 from shardkv.arguments import NO_TTL, key_bytes, row_limit, transaction, ttl_ms, value_bytes, version_number
 from shardkv.client import many
-from shardkv.client.background import Background, nothing, run_here
+from shardkv.client.background import run_here
 from shardkv.client.controller_caller import router_of
 from shardkv.client.core import _DEFAULT, RELEASE_S, ClientCore
-from shardkv.client.drivers import ThreadDriver, TrioDriver
-from shardkv.client.first_attempt import FirstAttempts
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.lock import Holds, Lock, SyncLock
-from shardkv.client.loop import now
-from shardkv.client.opening import only_async_with
 from shardkv.client.options import Options as Options
 from shardkv.client.options import Where as Where
 from shardkv.client.options import _located as _located
 from shardkv.client.options import find_token as find_token
-from shardkv.client.presence import PerProcess, Presence, Present
 from shardkv.client.router import Router, SingleGroupRouter
 from shardkv.client.scan import Scan
 from shardkv.client.session import get_result, read_result
 from shardkv.client.watch import Lookouts, Watch
-from shardkv.client.write_order import WriteOrder
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _advise
 from shardkv.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact
 from shardkv.raftlog.net.base import RpcClient
-from shardkv.raftlog.net.tcp_client import TcpRpcClient
-from shardkv.raftlog.net.tcp_shared import SharedRpcClient
-from shardkv.replies import Change, KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
+from shardkv.replies import KeyRead, Row, StepResult, TxnOutcome, Versioned, as_number, as_read, ttl_ms_of
 from shardkv.store.records import prefix_stop
 from shardkv.txn import TxnResult
 
@@ -62,9 +47,6 @@ DEADLINE_S = 10.0
 
 _NONE: Any = object()
 K = TypeVar("K", bound=str | bytes)
-A = TypeVar("A")
-P = ParamSpec("P")
-T = TypeVar("T")
 Default = TypeVar("Default")
 
 
@@ -398,7 +380,7 @@ def _as_sent(result: StepResult) -> Any:
     return list(result) if isinstance(result, KeyRead) else result
 
 
-# --- connecting ------------------------------------------------------------------------------------------------------
+# --- over any network ------------------------------------------------------------------------------------------------
 
 
 def make_client(
@@ -428,266 +410,3 @@ def make_group_client(
     """A client of a single group that is not sharded: a kvsrv or a kvraft."""
     router = SingleGroupRouter(GroupCaller(rpc, gid, addresses, rng=rng), rng)
     return Client(router, deadline_s=deadline_s, sessions=sessions, resend=resend)
-
-
-def _unopened(
-    kind: type[TcpRpcClient],
-    addresses: tuple[str, ...],
-    *,
-    cluster: bytes = b"",
-    routes: Mapping[str, str] | None = None,
-    token: str = "",
-    ca: str | os.PathLike[str] | None = None,
-    **options: Any,
-) -> tuple[TcpRpcClient, Client]:
-    """A client and its network. The network must be opened before the first call."""
-    network = kind(cluster, routes, find_token(None, token, ca))
-    return network, make_client(network, addresses, SystemRandom(), **options)
-
-
-def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
-    """In the first release, the argument `where` had the name `addresses`."""
-
-    @wraps(call)
-    def renamed(*args: P.args, **kwargs: P.kwargs) -> T:
-        if "addresses" in kwargs and "where" not in kwargs:
-            kwargs["where"] = kwargs.pop("addresses")
-        return call(*args, **kwargs)
-
-    return renamed
-
-
-@_also_addresses
-@only_async_with
-@asynccontextmanager
-async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
-    """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.
-
-    `where` is the address of any peer, a list of several (one that is up is enough), or the directory of the
-    cluster. Anything else raises `ValueError`. `Options` lists the other arguments. Nothing is sent before the first
-    call.
-
-    At the end of the block the client is closed; later calls raise `RuntimeError`. After `os.fork`, the new process
-    must connect again. (It may use the client only if it continues in the parent's Trio loop. Then only one of the
-    two processes may let this loop end.)
-    """
-    addresses, options = _located(where, options)
-    kind = TcpRpcClient if trio.lowlevel.in_trio_run() else SharedRpcClient
-    async with in_use(*_unopened(kind, addresses, **options)) as client:
-        yield client
-
-
-@asynccontextmanager
-async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> AsyncIterator[Client]:
-    """Open the client's network, and close both at the end of the block. On asyncio they run in the background."""
-    if trio.lowlevel.in_trio_run():
-        async with network:
-            if isinstance(network, TcpRpcClient):
-                client._first = FirstAttempts(client, TrioDriver(network))
-            try:
-                yield client
-            finally:
-                client._run, client._first = _closed, None
-                try:
-                    await client._before_close()
-                finally:
-                    client._router.is_closed = True
-    else:
-        background = Background(network, lambda: None, client._before_close)
-        client._run, client._now, driver = background.awaited, now, None
-        try:
-            await background.awaited(nothing)
-        except BaseException:  # tidy: a caller that is cancelled does not wait for a slow opening
-            background.close_soon()
-            raise
-        try:
-            if isinstance(network, SharedRpcClient):
-                from shardkv.client.asyncio_driver import AsyncioDriver  # loads asyncio
-
-                network.soon = background.soon
-                client._first = FirstAttempts(client, driver := AsyncioDriver(network))
-            yield client
-        except GeneratorExit:  # there may be no loop any more
-            background.close()
-            raise
-        finally:
-            try:
-                await background.aclose()
-            finally:
-                if driver is not None:
-                    driver.close()
-
-
-def _closed(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
-    raise RuntimeError("this client is closed")
-
-
-# --- for scripts and threads -----------------------------------------------------------------------------------------
-
-
-def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
-    """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
-    `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
-    addresses, options = _located(where, options)
-    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
-    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))
-
-
-def _finished(call: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never suspends, because its `_run` blocks the thread."""
-    try:
-        call.send(None)
-    except StopIteration as end:
-        result: T = end.value
-        return result
-    raise AssertionError("a call of a blocking client was suspended")
-
-
-def _blocking(
-    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[SyncClient, P], T]:
-    @wraps(method)
-    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return _finished(method(self._presence.ready(), *args, **kwargs))
-
-    return call
-
-
-def _iterated(
-    method: Callable[Concatenate[Client, P], A], plain: Callable[[PerProcess[A]], T]
-) -> Callable[Concatenate[SyncClient, P], T]:
-    @wraps(method)
-    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return plain(PerProcess(self._presence, lambda client: method(client, *args, **kwargs)))
-
-    return call
-
-
-def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> Present[Client]:
-    """A client for the threads of this process. Nothing is opened yet."""
-    network, client = make()
-
-    def on_open() -> None:
-        if isinstance(network, SharedRpcClient):
-            network.soon = background.soon
-            client._first = FirstAttempts(client, ThreadDriver(network))
-
-    background = Background(network, on_open, client._before_close)
-    client._run, client._now = background.blocking, now
-    if (direct := client._direct) is not None:
-        client._order = WriteOrder(background)
-        unfinished = client._order.unfinished
-        client._direct = lambda command, limit: None if unfinished.get(get_ident()) else direct(command, limit)
-    # A folder is opened before the first deadline begins. A connection is made within it.
-    return Present(client, background, is_ready=isinstance(network, SharedRpcClient))
-
-
-class SyncScan:
-    """A `Scan` for a plain `for` loop."""
-
-    def __init__(self, scans: PerProcess[Scan]) -> None:
-        self._scans = scans
-        self._scan = scans.latest
-        self._has_begun = False
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Row:
-        if not self._has_begun:
-            self._scan, self._has_begun = self._scans.ready(), True
-        try:
-            return self._scan._rows.popleft()  # a coroutine for each row would take longer than all else
-        except IndexError:
-            pass
-        try:
-            return _finished(self._scan.__anext__())
-        except StopAsyncIteration:
-            raise StopIteration from None
-
-
-class SyncWatch:
-    """A `Watch` for a plain `for` loop."""
-
-    def __init__(self, watches: PerProcess[Watch]) -> None:
-        self._watches = watches
-        self._has_begun = self._is_closed = False
-
-    @property
-    def position(self) -> str:
-        """See `Watch.position`."""
-        return self._watches.latest.position
-
-    def __iter__(self) -> Self:
-        return self
-
-    def __next__(self) -> Change:
-        if not (self._has_begun or self._is_closed):
-            self._watches.ready()
-            self._has_begun = True
-        if self._is_closed:
-            raise StopIteration
-        try:
-            return _finished(self._watches.latest.__anext__())
-        except StopAsyncIteration:
-            raise StopIteration from None
-
-    def close(self) -> None:
-        """See `Watch.aclose`. Any thread may call it. The end of a `with` block does."""
-        self._is_closed = True  # first, for a thread that is just beginning
-        if self._has_begun:
-            _finished(self._watches.latest.aclose())
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
-
-
-class SyncClient:
-    """The calls of `Client`, for any number of threads at once. Each call blocks its thread. Ctrl-C ends it.
-
-    The client connects with the first call. A forked process connects again by itself, with its own session. So a
-    server may make one client before it forks its workers, and also its locks, watches and scans.
-
-    It works until all functions of `atexit` have run. It is closed when it holds no lock, and neither it nor one of its
-    locks, watches and scans can be reached any more.
-    """
-
-    get = _blocking(Client.get)
-    put = _blocking(Client.put)
-    delete = _blocking(Client.delete)
-    add = _blocking(Client.add)
-    append = _blocking(Client.append)
-    get_and_put = _blocking(Client.get_and_put)
-    get_and_delete = _blocking(Client.get_and_delete)
-    expire = _blocking(Client.expire)
-    ttl = _blocking(Client.ttl)
-    txn = _blocking(Client.txn)
-    get_many = _blocking(Client.get_many)
-    put_many = _blocking(Client.put_many)
-    scan = _iterated(Client.scan, SyncScan)
-    watch = _iterated(Client.watch, SyncWatch)
-    lock = _iterated(Client.lock, lambda lock: SyncLock(lock, _finished))
-
-    def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
-        """`make` returns a client and its network. The network must be opened before the first call."""
-        self._presence = Presence(partial(_in_threads, make))
-
-    def opened(self) -> Client:
-        """The `Client` that does the work in this process. From now on, to drop this object does not close it."""
-        self._presence.is_kept = True
-        return self._presence.opened()
-
-    def close(self) -> None:
-        """Close the connections. Calls that still run in other threads raise `Maybe`. It may be called again."""
-        self._presence.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()

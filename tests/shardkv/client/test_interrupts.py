@@ -13,8 +13,8 @@ import pytest
 import trio
 
 import shardkv
-from shardkv.client.api import _finished
 from shardkv.client.session import WINDOW
+from shardkv.client.sync import _finished
 from shardkv.tools.checker.history import History
 from shardkv.tools.checker.linearizability import check_history
 from shardkv.tools.checker.models import CounterModel

@@ -8,7 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from shardkv.client.api import Client, connect, make_client
+from shardkv.client.api import Client, make_client
+from shardkv.client.connecting import connect
 from shardkv.client.controller_caller import OLD_S, ControllerCaller
 from shardkv.client.router import ASK_S, QUERY, Routing
 from shardkv.config import ShardConfig, shard_of

@@ -1,0 +1,126 @@
+"""Connect to a cluster: `connect` on Trio and asyncio, `connect_sync` in scripts and threads."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial, wraps
+from random import SystemRandom
+from typing import Any, ParamSpec, TypeVar, Unpack
+
+import trio
+
+from shardkv.client.api import Client, make_client
+from shardkv.client.background import Background, nothing
+from shardkv.client.drivers import TrioDriver
+from shardkv.client.first_attempt import FirstAttempts
+from shardkv.client.loop import now
+from shardkv.client.opening import only_async_with
+from shardkv.client.options import Options, Where, _located, find_token
+from shardkv.client.sync import SyncClient
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_shared import SharedRpcClient
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _unopened(
+    kind: type[TcpRpcClient],
+    addresses: tuple[str, ...],
+    *,
+    cluster: bytes = b"",
+    routes: Mapping[str, str] | None = None,
+    token: str = "",
+    ca: str | os.PathLike[str] | None = None,
+    **options: Any,
+) -> tuple[TcpRpcClient, Client]:
+    """A client and its network. The network must be opened before the first call."""
+    network = kind(cluster, routes, find_token(None, token, ca))
+    return network, make_client(network, addresses, SystemRandom(), **options)
+
+
+def _also_addresses(call: Callable[P, T]) -> Callable[P, T]:
+    """In the first release, the argument `where` had the name `addresses`."""
+
+    @wraps(call)
+    def renamed(*args: P.args, **kwargs: P.kwargs) -> T:
+        if "addresses" in kwargs and "where" not in kwargs:
+            kwargs["where"] = kwargs.pop("addresses")
+        return call(*args, **kwargs)
+
+    return renamed
+
+
+@_also_addresses
+@only_async_with
+@asynccontextmanager
+async def connect(where: Where, **options: Unpack[Options]) -> AsyncIterator[Client]:
+    """Connect to a cluster, on Trio or asyncio: `async with shardkv.connect("127.0.0.1:7000") as kv`.
+
+    `where` is the address of any peer, a list of several (one that is up is enough), or the directory of the
+    cluster. Anything else raises `ValueError`. `Options` lists the other arguments. Nothing is sent before the first
+    call.
+
+    At the end of the block the client is closed; later calls raise `RuntimeError`. After `os.fork`, the new process
+    must connect again. (It may use the client only if it continues in the parent's Trio loop. Then only one of the
+    two processes may let this loop end.)
+    """
+    addresses, options = _located(where, options)
+    kind = TcpRpcClient if trio.lowlevel.in_trio_run() else SharedRpcClient
+    async with in_use(*_unopened(kind, addresses, **options)) as client:
+        yield client
+
+
+@asynccontextmanager
+async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> AsyncIterator[Client]:
+    """Open the client's network, and close both at the end of the block. On asyncio they run in the background."""
+    if trio.lowlevel.in_trio_run():
+        async with network:
+            if isinstance(network, TcpRpcClient):
+                client._first = FirstAttempts(client, TrioDriver(network))
+            try:
+                yield client
+            finally:
+                client._run, client._first = _closed, None
+                try:
+                    await client._before_close()
+                finally:
+                    client._router.is_closed = True
+    else:
+        background = Background(network, lambda: None, client._before_close)
+        client._run, client._now, driver = background.awaited, now, None
+        try:
+            await background.awaited(nothing)
+        except BaseException:  # tidy: a caller that is cancelled does not wait for a slow opening
+            background.close_soon()
+            raise
+        try:
+            if isinstance(network, SharedRpcClient):
+                from shardkv.client.asyncio_driver import AsyncioDriver  # loads asyncio
+
+                network.soon = background.soon
+                client._first = FirstAttempts(client, driver := AsyncioDriver(network))
+            yield client
+        except GeneratorExit:  # there may be no loop any more
+            background.close()
+            raise
+        finally:
+            try:
+                await background.aclose()
+            finally:
+                if driver is not None:
+                    driver.close()
+
+
+def _closed(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
+    raise RuntimeError("this client is closed")
+
+
+def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
+    """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
+    `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
+    addresses, options = _located(where, options)
+    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
+    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))

@@ -1,0 +1,187 @@
+"""The blocking client for scripts and threads. It wraps the methods of `Client`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from functools import partial, wraps
+from threading import get_ident
+from types import TracebackType
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+
+from shardkv.client.api import Client
+from shardkv.client.background import Background
+from shardkv.client.drivers import ThreadDriver
+from shardkv.client.first_attempt import FirstAttempts
+from shardkv.client.lock import SyncLock
+from shardkv.client.loop import now
+from shardkv.client.presence import PerProcess, Presence, Present
+from shardkv.client.scan import Scan
+from shardkv.client.watch import Watch
+from shardkv.client.write_order import WriteOrder
+from shardkv.raftlog.net.tcp_shared import SharedRpcClient
+from shardkv.replies import Change, Row
+
+A = TypeVar("A")
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _finished(call: Coroutine[Any, Any, T]) -> T:
+    """The result of a coroutine that never suspends, because its `_run` blocks the thread."""
+    try:
+        call.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a call of a blocking client was suspended")
+
+
+def _blocking(
+    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[SyncClient, P], T]:
+    @wraps(method)
+    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return _finished(method(self._presence.ready(), *args, **kwargs))
+
+    return call
+
+
+def _iterated(
+    method: Callable[Concatenate[Client, P], A], plain: Callable[[PerProcess[A]], T]
+) -> Callable[Concatenate[SyncClient, P], T]:
+    @wraps(method)
+    def call(self: SyncClient, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return plain(PerProcess(self._presence, lambda client: method(client, *args, **kwargs)))
+
+    return call
+
+
+def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> Present[Client]:
+    """A client for the threads of this process. Nothing is opened yet."""
+    network, client = make()
+
+    def on_open() -> None:
+        if isinstance(network, SharedRpcClient):
+            network.soon = background.soon
+            client._first = FirstAttempts(client, ThreadDriver(network))
+
+    background = Background(network, on_open, client._before_close)
+    client._run, client._now = background.blocking, now
+    if (direct := client._direct) is not None:
+        client._order = WriteOrder(background)
+        unfinished = client._order.unfinished
+        client._direct = lambda command, limit: None if unfinished.get(get_ident()) else direct(command, limit)
+    # A folder is opened before the first deadline begins. A connection is made within it.
+    return Present(client, background, is_ready=isinstance(network, SharedRpcClient))
+
+
+class SyncScan:
+    """A `Scan` for a plain `for` loop."""
+
+    def __init__(self, scans: PerProcess[Scan]) -> None:
+        self._scans = scans
+        self._scan = scans.latest
+        self._has_begun = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Row:
+        if not self._has_begun:
+            self._scan, self._has_begun = self._scans.ready(), True
+        try:
+            return self._scan._rows.popleft()  # a coroutine for each row would take longer than all else
+        except IndexError:
+            pass
+        try:
+            return _finished(self._scan.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+class SyncWatch:
+    """A `Watch` for a plain `for` loop."""
+
+    def __init__(self, watches: PerProcess[Watch]) -> None:
+        self._watches = watches
+        self._has_begun = self._is_closed = False
+
+    @property
+    def position(self) -> str:
+        """See `Watch.position`."""
+        return self._watches.latest.position
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Change:
+        if not (self._has_begun or self._is_closed):
+            self._watches.ready()
+            self._has_begun = True
+        if self._is_closed:
+            raise StopIteration
+        try:
+            return _finished(self._watches.latest.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def close(self) -> None:
+        """See `Watch.aclose`. Any thread may call it. The end of a `with` block does."""
+        self._is_closed = True  # first, for a thread that is just beginning
+        if self._has_begun:
+            _finished(self._watches.latest.aclose())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+class SyncClient:
+    """The calls of `Client`, for any number of threads at once. Each call blocks its thread. Ctrl-C ends it.
+
+    The client connects with the first call. A forked process connects again by itself, with its own session. So a
+    server may make one client before it forks its workers, and also its locks, watches and scans.
+
+    It works until all functions of `atexit` have run. It is closed when it holds no lock, and neither it nor one of its
+    locks, watches and scans can be reached any more.
+    """
+
+    get = _blocking(Client.get)
+    put = _blocking(Client.put)
+    delete = _blocking(Client.delete)
+    add = _blocking(Client.add)
+    append = _blocking(Client.append)
+    get_and_put = _blocking(Client.get_and_put)
+    get_and_delete = _blocking(Client.get_and_delete)
+    expire = _blocking(Client.expire)
+    ttl = _blocking(Client.ttl)
+    txn = _blocking(Client.txn)
+    get_many = _blocking(Client.get_many)
+    put_many = _blocking(Client.put_many)
+    scan = _iterated(Client.scan, SyncScan)
+    watch = _iterated(Client.watch, SyncWatch)
+    lock = _iterated(Client.lock, lambda lock: SyncLock(lock, _finished))
+
+    def __init__(self, make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> None:
+        """`make` returns a client and its network. The network must be opened before the first call."""
+        self._presence = Presence(partial(_in_threads, make))
+
+    def opened(self) -> Client:
+        """The `Client` that does the work in this process. From now on, to drop this object does not close it."""
+        self._presence.is_kept = True
+        return self._presence.opened()
+
+    def close(self) -> None:
+        """Close the connections. Calls that still run in other threads raise `Maybe`. It may be called again."""
+        self._presence.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
