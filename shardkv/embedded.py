@@ -35,6 +35,7 @@ from shardkv.client.background import Background, closing
 from shardkv.client.connecting import in_use
 from shardkv.client.loop import loop
 from shardkv.client.opening import only_async_with
+from shardkv.client.runtime import InProcess
 from shardkv.client.sync import SyncClient
 from shardkv.codes import MAX_REASON_CHARS, Code, error
 from shardkv.errors import Maybe, Refused, Unavailable, leaves
@@ -177,7 +178,7 @@ class _Call:
         self.ended.set()
 
 
-class FolderServer:
+class FolderServer(InProcess):
     """The server of a folder, and also the way to it: a client uses it as its `RpcClient`. It runs inside an `async
     with` block."""
 
@@ -360,13 +361,6 @@ def _unopened(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Cli
     server = FolderServer(folder)
     # No reply is ever lost, so the server need not remember this client.
     client = make_group_client(server, (str(folder),), SystemRandom(), deadline_s=deadline_s, sessions=False)
-    client.look = server.look
-    return server, client
-
-
-def _unopened_sync(folder: Path, deadline_s: float | None) -> tuple[FolderServer, Client]:
-    server, client = _unopened(folder, deadline_s)
-    client._direct = server.write
     return server, client
 
 
@@ -383,8 +377,6 @@ async def open(folder: str | os.PathLike[str], *, deadline_s: float | None = DEA
     else in it.
     """
     async with in_use(*_unopened(_place(folder), deadline_s)) as client:
-        if trio.lowlevel.in_trio_run():
-            client._before_look = trio.lowlevel.checkpoint
         yield client
 
 
@@ -399,4 +391,4 @@ def open_sync(folder: str | os.PathLike[str], *, deadline_s: float | None = DEAD
     effect only when the disk has answered."""
     path = _place(folder)
     check_place(path)
-    return SyncClient(partial(_unopened_sync, path, deadline_s))
+    return SyncClient(partial(_unopened, path, deadline_s))

@@ -9,6 +9,7 @@ first_attempt                      the usual case of a call, done where the call
 drivers, asyncio_driver            one request and its reply: on Trio, in a thread, on asyncio
 loop, background                   a Trio loop for clients on asyncio and in threads, and a client's life in it
 presence                           a client of threads in each process, until it is dropped
+runtime                            where the calls of a client run: on Trio, on asyncio or in threads
 core                               a read or a write, until its outcome or its deadline
 options                            the arguments of `connect`
 api, sync                          `Client` and `SyncClient`

@@ -11,7 +11,7 @@ All operations are methods of `Client`. They check their arguments, and `shardkv
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from datetime import timedelta
 from random import Random
@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from shardkv import txn
 from shardkv.arguments import NO_TTL, key_bytes, row_limit, transaction, ttl_ms, value_bytes, version_number
 from shardkv.client import many
-from shardkv.client.background import run_here
 from shardkv.client.controller_caller import router_of
 from shardkv.client.core import _DEFAULT, RELEASE_S, ClientCore
 from shardkv.client.group_caller import GroupCaller
@@ -30,6 +29,7 @@ from shardkv.client.options import Where as Where
 from shardkv.client.options import _located as _located
 from shardkv.client.options import find_token as find_token
 from shardkv.client.router import Router, SingleGroupRouter
+from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
 from shardkv.client.session import get_result, read_result
 from shardkv.client.watch import Lookouts, Watch
@@ -69,19 +69,20 @@ class Client(ClientCore):
         super().__init__(router, sessions=sessions, resend=resend)
         self.look: Callable[[bytes], Versioned | Literal[False] | None] | None = None
         """Reads a key in the caller's thread, if its value is in this process (`shardkv.embedded`). False: ask the server."""
-        self._before_look: Callable[[], Awaitable[None]] | None = None
-        """On Trio, each call lets other tasks run, and can be cancelled."""
         self.deadline_s = deadline_s
         self._lookouts = Lookouts()
         self._holds = Holds()
+
+    def _use(self, runtime: Runtime) -> None:
+        """Say where the calls run. Call it once, before the first call."""
+        self._runtime, self.look = runtime, runtime.look
 
     def here(self) -> Client:
         """The same client, for tasks that run in its own loop. Their calls do not wait behind the program's: a lock must be
         renewed in time, however many writes wait."""
         client = copy(self)
         client._is_urgent = True
-        client._run = run_here
-        client._direct = client._order = client._first = None
+        client._runtime = self._runtime.in_loop()
         return client
 
     @property
@@ -97,8 +98,8 @@ class Client(ClientCore):
         """The value and the version of a key. If the key is missing, returns `default`, or raises `NoKey` if there is
         no default. Raises `Unavailable` at the deadline."""
         raw = key_bytes(key)
-        if self._before_look is not None:
-            await self._before_look()
+        if self._runtime.before_look is not None:
+            await self._runtime.before_look()
         found = False if self.look is None else self.look(raw)
         if found is False:
             found = get_result(await self._run_read(Method.GET, [raw], raw, deadline_s))

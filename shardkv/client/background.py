@@ -82,12 +82,10 @@ class Background:
     it all clients of the process.
     """
 
-    def __init__(
-        self, network: AbstractAsyncContextManager[Any], on_open: Callable[[], None], before_close: _Work
-    ) -> None:
-        """The two functions run in the loop, while the network is open."""
+    def __init__(self, network: AbstractAsyncContextManager[Any], before_close: _Work) -> None:
+        """`before_close` runs in the loop, while the network is open."""
         self.network = network
-        self._on_open, self._before_close = on_open, before_close
+        self._before_close = before_close
         self._process = os.getpid()
         self._door: Door | None = None
         self._is_closed = False
@@ -211,7 +209,6 @@ class Background:
     async def _live(self, door: Door, stop: trio.Event) -> None:
         try:
             async with self.network, trio.open_nursery() as nursery:
-                self._on_open()
                 self._nursery = nursery
                 try:
                     while self._early:

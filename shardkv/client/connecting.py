@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from random import SystemRandom
@@ -13,11 +13,9 @@ import trio
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.background import Background, nothing
-from shardkv.client.drivers import TrioDriver
-from shardkv.client.first_attempt import FirstAttempts
-from shardkv.client.loop import now
 from shardkv.client.opening import only_async_with
 from shardkv.client.options import Options, Where, _located, find_token
+from shardkv.client.runtime import Runtime
 from shardkv.client.sync import SyncClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
@@ -78,19 +76,18 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
     """Open the client's network, and close both at the end of the block. On asyncio they run in the background."""
     if trio.lowlevel.in_trio_run():
         async with network:
-            if isinstance(network, TcpRpcClient):
-                client._first = FirstAttempts(client, TrioDriver(network))
+            client._use(Runtime.on_trio(client, network))
             try:
                 yield client
             finally:
-                client._run, client._first = _closed, None
+                client._runtime.close()
                 try:
                     await client._before_close()
                 finally:
                     client._router.is_closed = True
     else:
-        background = Background(network, lambda: None, client._before_close)
-        client._run, client._now, driver = background.awaited, now, None
+        background = Background(network, client._before_close)
+        driver = None
         try:
             await background.awaited(nothing)
         except BaseException:  # tidy: a caller that is cancelled does not wait for a slow opening
@@ -101,7 +98,8 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
                 from shardkv.client.asyncio_driver import AsyncioDriver  # loads asyncio
 
                 network.soon = background.soon
-                client._first = FirstAttempts(client, driver := AsyncioDriver(network))
+                driver = AsyncioDriver(network)
+            client._use(Runtime.on_asyncio(client, background, driver))
             yield client
         except GeneratorExit:  # there may be no loop any more
             background.close()
@@ -112,10 +110,6 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
             finally:
                 if driver is not None:
                     driver.close()
-
-
-def _closed(work: Callable[[], Awaitable[T]], /) -> Awaitable[T]:
-    raise RuntimeError("this client is closed")
 
 
 def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:

@@ -20,18 +20,18 @@ from typing import (
 import trio
 
 from shardkv.arguments import deadline_seconds
-from shardkv.client.background import Runner, run_here
+from shardkv.client.background import Runner
 from shardkv.client.compare import compared_keys, write_compared
-from shardkv.client.first_attempt import FirstAttempts, ReadRequest, WriteRequest
+from shardkv.client.first_attempt import ReadRequest, WriteRequest
 from shardkv.client.group_caller import Begun, after_a_lost_reply
 from shardkv.client.in_flight import BYTES_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import (
     GroupFinder,
     Router,
 )
+from shardkv.client.runtime import Runtime
 from shardkv.client.scan import page_args, page_in
 from shardkv.client.session import ClientSession, ShardSession, Write, encoded, get_result, result_of
-from shardkv.client.write_order import WriteOrder
 from shardkv.codes import Code
 from shardkv.errors import Maybe, Refused, Unavailable
 from shardkv.protocol import Check, Delete, KeyCommand, Method, Put, Transact
@@ -61,16 +61,7 @@ class ClientCore:
 
     def __init__(self, router: Router, *, sessions: bool, resend: bool) -> None:
         self._router = router
-        self._run: Runner = run_here
-        """Does work in the client's loop."""
-        self._now: Callable[[], float] = trio.current_time
-        """The clock of that loop, for the caller."""
-        self._direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
-        """Commits a write in the caller's thread, which waits for the disk (`open_sync`). None: send it to the server."""
-        self._order: WriteOrder | None = None
-        """For the writes that `_direct` does not take."""
-        self._first: FirstAttempts | None = None
-        """Makes the first attempt of a call where the caller is, if the network is TCP."""
+        self._runtime = Runtime()
         self._in_flight: defaultdict[int, InFlightBytes] = defaultdict(lambda: InFlightBytes(BYTES_AT_ONCE))
         self._session = ClientSession(router.rng) if sessions else None
         self._resend = resend
@@ -86,32 +77,37 @@ class ClientCore:
     # --- where the caller is -----------------------------------------------------------------------------------------
 
     def _writing(self, deadline_s: Any, keys: Collection[bytes], *, is_bulk: bool = False) -> Runner:
-        """`_run`, for work that writes. See `WriteOrder.run`."""
-        return self._run if self._order is None else partial(self._order.run, self._deadline(deadline_s), keys, is_bulk)
+        """`Runtime.run`, for work that writes. See `WriteOrder.run`."""
+        order = self._runtime.order
+        return self._runtime.run if order is None else partial(order.run, self._deadline(deadline_s), keys, is_bulk)
 
     def _run_read(self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any) -> Awaitable[Reply]:
         """`_read`, from the caller's thread."""
-        if (first := self._first) is not None:
+        if (first := self._runtime.first) is not None:
             return first.alone(ReadRequest(first, method, args, of, self._deadline(deadline_s)))
-        return self._run(partial(self._read, method, args, of, deadline_s, began=self._now()))
+        return self._runtime.run(partial(self._read, method, args, of, deadline_s, began=self._runtime.now()))
 
     async def _run_write(self, command: Put | Delete, deadline_s: Any) -> int:
         """`_write`, from the caller's thread."""
-        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
+        if (direct := self._runtime.direct) and (reply := direct(command, self._deadline(deadline_s))):
             return result_of(reply, number_of)
-        if (first := self._first) is not None:
+        if (first := self._runtime.first) is not None:
             limit = self._deadline(deadline_s)
             return await first.alone(WriteRequest(first, command, encoded(command), number_of, limit))
-        return await self._writing(deadline_s, [command.key])(partial(self._write, command, deadline_s, self._now()))
+        return await self._writing(deadline_s, [command.key])(
+            partial(self._write, command, deadline_s, self._runtime.now())
+        )
 
     async def _run_transact(self, command: Transact, deadline_s: Any) -> TxnOutcome:
         """`_transact`, from the caller's thread."""
-        if self._direct and (reply := self._direct(command, self._deadline(deadline_s))):
+        if (direct := self._runtime.direct) and (reply := direct(command, self._deadline(deadline_s))):
             return result_of(reply, partial(outcome_of, command))
-        if (first := self._first) is not None and (data := _unless_too_long(command)):
+        if (first := self._runtime.first) is not None and (data := _unless_too_long(command)):
             limit = self._deadline(deadline_s)
             return await first.alone(WriteRequest(first, command, data, partial(outcome_of, command), limit))
-        return await self._writing(deadline_s, command.keys)(partial(self._transact, command, deadline_s, self._now()))
+        return await self._writing(deadline_s, command.keys)(
+            partial(self._transact, command, deadline_s, self._runtime.now())
+        )
 
     # --- in the client's loop ----------------------------------------------------------------------------------------
 

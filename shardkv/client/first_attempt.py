@@ -37,14 +37,20 @@ _FINAL = frozenset((Code.OK, Code.NO_KEY, Code.VERSION))
 _WRITE = int(Method.WRITE)
 
 
+class _HasRunner(Protocol):
+    run: Runner
+
+
 class Retrier(Protocol):
     """What first attempts use of a `Client`."""
 
-    _run: Runner
     _router: Router
     _session: ClientSession | None
     _resend: bool
     _in_flight: defaultdict[int, InFlightBytes]
+
+    @property
+    def _runtime(self) -> _HasRunner: ...
 
     async def _read(
         self, method: Method, args: list[Any], of: bytes | int, deadline_s: Any, *, began: float, begun: Begun | None
@@ -255,16 +261,16 @@ class FirstAttempts:
 
     def alone(self, request: Request[T]) -> Awaitable[T]:
         """Do a request, from the first attempt to its outcome."""
-        return self._alone(request) if request.aim() else self.client._run(request.in_loop)
+        return self._alone(request) if request.aim() else self.client._runtime.run(request.in_loop)
 
     async def _alone(self, request: Request[T]) -> T:
         try:
             if not request.prepare():
                 request.give_up()
-                return await self.client._run(request.in_loop)
+                return await self.client._runtime.run(request.in_loop)
             await self.driver.make((request._call,), type(request) is WriteRequest)
             if not request.settle(self.driver.now()):
-                return await going_on(self.client._run, request.go_on)
+                return await going_on(self.client._runtime.run, request.go_on)
         except BaseException:  # tidy: it is raised again. Not `finally`: Ctrl-C could come at its start.
             request.give_up()
             raise

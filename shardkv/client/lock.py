@@ -159,7 +159,7 @@ class Lock:
             hold = _Hold(self, in_block, give_up_at)
             on_hold(hold)
             try:
-                await self._caller._run(hold.get)
+                await self._caller._runtime.run(hold.get)
             except BaseException:  # tidy: a caller that is cancelled may never learn that it has got the lock
                 hold.end(with_turn=True)
                 raise
@@ -170,13 +170,13 @@ class Lock:
 
     def _in(self, seconds: float | None) -> float:
         """A deadline on the loop's clock. The caller fixes it, so the wait for the loop counts."""
-        return inf if seconds is None else self._caller._now() + seconds
+        return inf if seconds is None else self._caller._runtime.now() + seconds
 
     async def _leave(self, hold: _Hold, *, with_turn: bool) -> None:
         lost = hold.left_s() <= 0
         hold.end(with_turn=with_turn)
         if not lost:
-            await self._caller._run(partial(hold.wait_until_given, self._in(self._caller.deadline_s)))
+            await self._caller._runtime.run(partial(hold.wait_until_given, self._in(self._caller.deadline_s)))
 
     # --- `async with`, on Trio and on asyncio -------------------------------------------------------------------------
 

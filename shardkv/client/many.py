@@ -82,7 +82,7 @@ class Sender(Protocol):
 
 async def get_many(client: Sender, keys: Mapping[K, bytes], limit: float | None) -> dict[K, Versioned | KvError]:
     """`keys` has the bytes of each key. See `Client.get_many`."""
-    found = await _Gets(client, limit, client._run).run(list(dict.fromkeys(keys.values())))
+    found = await _Gets(client, limit, client._runtime.run).run(list(dict.fromkeys(keys.values())))
     return {key: found[raw] or NoKey(f"no such key: {key!r}") for key, raw in keys.items()}
 
 
@@ -218,7 +218,7 @@ class _Batches(Generic[T]):
 
     async def _in_caller(self, keys: Sequence[bytes]) -> bool:
         """False if nothing was done."""
-        first = self._client._first
+        first = self._client._runtime.first
         if first is None or not self._shard_count or len(keys) > CALLER_KEYS:
             return False
         by_shard: defaultdict[int, list[bytes]] = defaultdict(list)
@@ -240,7 +240,7 @@ class _Batches(Generic[T]):
                 groups[self._owner(batch.shard)].append(batch)
             if groups:
                 rest = partial(call_each, groups, lambda gid: self._finish(groups[gid]), at_once=len(groups))
-                await going_on(self._client._run, rest)
+                await going_on(self._client._runtime.run, rest)
 
         return await first.together(requests, [*map(self._size, batches)], take)
 

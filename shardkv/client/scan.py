@@ -154,7 +154,7 @@ class Scan:
         if self._limit == 0:
             raise StopAsyncIteration
         if not self._merges:
-            count = client._router.shard_count or await client._run(partial(client._shards, self._deadline))
+            count = client._router.shard_count or await client._runtime.run(partial(client._shards, self._deadline))
             self._merges.setdefault(0, _Merge(dict.fromkeys(range(count), self._start), self._limit))
         number, merge = max(self._merges.copy().items())
         if merge.rows:
@@ -164,14 +164,14 @@ class Scan:
         elif missing := {shard: start for shard, start in merge.wanted.items() if shard not in merge.arrived}:
             # The loop decodes each page when it comes. For several full ones, that saves more than the way there costs.
             if (merge.held and len(missing) > 1) or not await self._read_in_caller(merge, missing):
-                await client._run(partial(self._read_in_loop, merge, missing))
+                await client._runtime.run(partial(self._read_in_loop, merge, missing))
         else:
             self._merges.setdefault(number + 1, merge.next())
             self._merges.pop(number, None)
 
     async def _read_in_caller(self, merge: _Merge, wanted: dict[int, bytes]) -> bool:
         """As `_read_in_loop`, with first attempts. False if nothing was done."""
-        client, first = self._client, self._client._first
+        client, first = self._client, self._client._runtime.first
         if first is None or len(wanted) > CALLS_AT_ONCE or not client._router.shard_count:
             return False
         limit = client._deadline(self._deadline)
@@ -198,7 +198,7 @@ class Scan:
             for shard in [shard for shard, request in requests.items() if request.is_over]:
                 await one(shard)
             if left := [shard for shard, request in requests.items() if not request.is_over]:
-                await going_on(client._run, partial(_each, left, one))
+                await going_on(client._runtime.run, partial(_each, left, one))
 
         return await first.together([*requests.values()], [None] * len(requests), take)
 

@@ -5,20 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial, wraps
-from threading import get_ident
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from shardkv.client.api import Client
 from shardkv.client.background import Background
-from shardkv.client.drivers import ThreadDriver
-from shardkv.client.first_attempt import FirstAttempts
 from shardkv.client.lock import SyncLock
-from shardkv.client.loop import now
 from shardkv.client.presence import PerProcess, Presence, Present
+from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
 from shardkv.client.watch import Watch
-from shardkv.client.write_order import WriteOrder
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
 from shardkv.replies import Change, Row
 
@@ -28,7 +24,7 @@ T = TypeVar("T")
 
 
 def _finished(call: Coroutine[Any, Any, T]) -> T:
-    """The result of a coroutine that never suspends, because its `_run` blocks the thread."""
+    """The result of a coroutine that never suspends, because its `Runtime.run` blocks the thread."""
     try:
         call.send(None)
     except StopIteration as end:
@@ -60,18 +56,8 @@ def _iterated(
 def _in_threads(make: Callable[[], tuple[AbstractAsyncContextManager[Any], Client]]) -> Present[Client]:
     """A client for the threads of this process. Nothing is opened yet."""
     network, client = make()
-
-    def on_open() -> None:
-        if isinstance(network, SharedRpcClient):
-            network.soon = background.soon
-            client._first = FirstAttempts(client, ThreadDriver(network))
-
-    background = Background(network, on_open, client._before_close)
-    client._run, client._now = background.blocking, now
-    if (direct := client._direct) is not None:
-        client._order = WriteOrder(background)
-        unfinished = client._order.unfinished
-        client._direct = lambda command, limit: None if unfinished.get(get_ident()) else direct(command, limit)
+    background = Background(network, client._before_close)
+    client._use(Runtime.in_threads(client, background))
     # A folder is opened before the first deadline begins. A connection is made within it.
     return Present(client, background, is_ready=isinstance(network, SharedRpcClient))
 

@@ -166,7 +166,7 @@ class Watch:
                 pass
             else:
                 return taken.change
-            await self._caller._run(partial(self._until_closed, self._fill))
+            await self._caller._runtime.run(partial(self._until_closed, self._fill))
         raise StopAsyncIteration
 
     async def aclose(self) -> None:
@@ -174,7 +174,7 @@ class Watch:
         again, by a cancelled task, and after the client is closed."""
         self._is_closed = True
         with suppress(RuntimeError, Maybe):  # the client is closed, so nothing runs
-            await self._caller._run(self._end)
+            await self._caller._runtime.run(self._end)
 
     async def __aenter__(self) -> Self:
         return self

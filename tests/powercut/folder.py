@@ -55,9 +55,9 @@ def main(root: Path, marks: Path, seed: int) -> None:
     before: Rows = {}
     for start in range(0, len(commits), share):
         with shardkv.open_sync(root / WHERE) as kv:
-            direct = kv.opened()._direct
+            direct = kv.opened()._runtime.direct
             for number, rows in commits[start : start + share]:
-                kv.opened()._direct = None if number % 3 == 2 else direct
+                kv.opened()._runtime.direct = None if number % 3 == 2 else direct
                 puts = [txn.put(_key(name), value) for name, value in rows.items() if before.get(name) != value]
                 os.write(handle, b"begun %d\n" % number)
                 kv.txn(*puts, *(txn.delete(_key(name)) for name in sorted(before.keys() - rows.keys())))

@@ -16,9 +16,9 @@ from random import Random
 from typing import Any
 
 from shardkv.client.api import Client, make_client, make_group_client
-from shardkv.client.first_attempt import FirstAttempts
 from shardkv.client.group_caller import GroupCaller
 from shardkv.client.router import Router, Routing
+from shardkv.client.runtime import Runtime
 from shardkv.config import NSHARDS, ShardConfig
 from shardkv.ctrler.api import ControllerClient
 from shardkv.ctrler.config_store import RemoteStore
@@ -305,7 +305,7 @@ class SimCluster(CrashableGroups):
         else:
             kv = Client(self._own_router(rpc, machine, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
         if type(self._world.net) is TcpNetwork:  # in a `World` the client shares its host
-            kv._first = FirstAttempts(kv, TcpDriver(rpc))
+            kv._use(Runtime.with_driver(kv, TcpDriver(rpc)))
         return kv
 
     def _own_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:

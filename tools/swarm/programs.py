@@ -15,7 +15,7 @@ import trio
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.controller_caller import ControllerCaller
-from shardkv.client.first_attempt import FirstAttempts
+from shardkv.client.runtime import Runtime
 from shardkv.errors import KvError, NoKey
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.tcp import TcpDriver
@@ -67,7 +67,7 @@ def connect(cluster: SimCluster, controllers: Sequence[str], rng: Random) -> Cli
     """A client on a new host, in a world with TCP, that was given these addresses."""
     rpc = cluster._world.net.rpc(cluster._client_host("program"))
     kv = make_client(rpc, controllers, rng, deadline_s=DEADLINE_S)
-    kv._first = FirstAttempts(kv, TcpDriver(rpc))  # type: ignore[arg-type]
+    kv._use(Runtime.with_driver(kv, TcpDriver(rpc)))  # type: ignore[arg-type]
     return kv
 
 

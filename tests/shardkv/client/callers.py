@@ -73,13 +73,13 @@ class Caller:
 
     def __init__(self, client, start):
         self.client, self.start, self.in_loop = client, start, 0
-        run = client._run
+        run = client._runtime.run
 
         def counted(work):
             self.in_loop += 1
             return run(work)
 
-        client._run = counted
+        client._runtime.run = counted
 
     def __getattr__(self, name):
         return lambda *args, **options: self.start(name, *args, **options).result(LIMIT_S)

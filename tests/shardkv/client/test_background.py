@@ -139,7 +139,7 @@ def test_a_write_that_waits_keeps_few_objects(cluster: Cluster) -> None:
     async def start(kv: shardkv.Client, count: int) -> list[asyncio.Task[int]]:
         writes = [asyncio.create_task(kv.put("k", b"v", deadline_s=None)) for _ in range(count)]
         await asyncio.sleep(0)
-        await kv._run(trio.lowlevel.checkpoint)  # it begins after them, and ends when they all wait
+        await kv._runtime.run(trio.lowlevel.checkpoint)  # it begins after them, and ends when they all wait
         return writes
 
     async def body(kv: shardkv.Client) -> None:
@@ -266,7 +266,7 @@ def test_a_task_that_fails_ends_no_client(
             async def start() -> None:
                 kv._router.rpc.start_soon(fail)
 
-            await kv._run(start)
+            await kv._runtime.run(start)
             assert await kv.put("k", b"v") == 1
 
     run(main)
@@ -280,7 +280,7 @@ def test_whatever_a_call_raises_goes_to_its_caller(cluster: Cluster, error: Base
 
     with shardkv.connect_sync(cluster.address) as kv:
         with pytest.raises(type(error)):
-            kv.opened()._run(fail).send(None)
+            kv.opened()._runtime.run(fail).send(None)
         assert kv.put("k", b"v") == 1
 
 

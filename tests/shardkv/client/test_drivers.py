@@ -126,8 +126,8 @@ def test_a_late_write_without_a_session_is_waited_for_and_not_sent_again(cluster
     monkeypatch.setattr("shardkv.client.session.ATTEMPT_S", LIMIT_S)
     with connect(cluster.address, sessions=False, deadline_s=None) as kv:
         ready(kv)
-        run, late = kv.client._run, threading.Event()
-        kv.client._run = lambda work: late.set() or run(work)
+        run, late = kv.client._runtime.run, threading.Event()
+        kv.client._runtime.run = lambda work: late.set() or run(work)
         cluster.faults.append(cluster.held.put)
         write = kv.start("put", "k", b"late")
         assert late.wait(LIMIT_S)
@@ -305,8 +305,11 @@ def test_if_a_peer_takes_no_further_connection_the_loop_gets_the_only_one(patien
 def test_the_wait_for_the_loop_counts_against_the_deadline(cluster, connect, call):
     with connect(cluster.address) as kv:
         ready(kv)
-        now = kv.client._now
-        kv.client._first, kv.client._now = None, lambda: now() - LIMIT_S  # as if the loop began it so much later
+        now = kv.client._runtime.now
+        kv.client._runtime.first, kv.client._runtime.now = (
+            None,
+            lambda: now() - LIMIT_S,
+        )  # as if the loop began it so much later
         cluster.holding = True
         with pytest.raises(shardkv.Unavailable, match=f"no answer in {LIMIT_S} s"):
             getattr(kv, call)(*["k", b"v"][: 1 + (call == "put")], deadline_s=LIMIT_S)
@@ -355,7 +358,7 @@ def test_clients_in_a_world_with_tcp_make_first_attempts():
     async def body(world):
         kv = (await start_cluster(world, ctrl_peers=1, groups=1, replicas=1)).client()
         await kv.put("k", b"first")
-        kv._run = None
+        kv._runtime.run = None
         assert await kv.put("k", b"v") == 2 and await kv.get("k") == (b"v", 2)
 
     simulate(body, tcp=True)
@@ -443,7 +446,7 @@ def test_the_background_writes_while_a_blocked_loop_has_all_places_of_the_sessio
             assert pool.submit(asyncio.run, kv.get_and_put("k", b"w")).result(LIMIT_S).value in (b"first", b"v")
         await asyncio.gather(*writes)
         assert len(kv._kept_values()) == 1
-        await kv._run(kv._release_values)
+        await kv._runtime.run(kv._release_values)
         assert not kv._kept_values() and (await kv.get("k")).version == WINDOW + 2
 
     with_asyncio(cluster, body)
@@ -480,13 +483,13 @@ def test_writes_that_find_the_window_full_waste_no_numbers(cluster, patient):
         session.begin("slow")
         for _ in range(WINDOW - 1):
             await kv.put("k", b"v")
-        run, go = kv._run, asyncio.Event()
+        run, go = kv._runtime.run, asyncio.Event()
 
         async def later(work):
             await go.wait()
             return await run(work)
 
-        kv._run = later
+        kv._runtime.run = later
         writes = [asyncio.create_task(kv.put("k", b"v")) for _ in range(WINDOW + 1)]
         await asyncio.sleep(0)
         header = session.begin("renewed")
@@ -501,7 +504,7 @@ def test_a_tick_gets_older_while_its_reply_lies_in_a_blocked_loop(cluster, patie
     async def body(kv):
         write = asyncio.create_task(kv.put("k", b"v"))
         await asyncio.sleep(0)
-        blocked_at = kv._first.driver.now()
+        blocked_at = kv._runtime.first.driver.now()
         await write
         assert kv._session.of(0).recent_until <= blocked_at + 2 * LIMIT_S
 

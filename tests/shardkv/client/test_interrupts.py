@@ -153,7 +153,7 @@ def test_calls_to_a_cluster_may_be_interrupted_anywhere(seed):
         with shardkv.connect_sync(cluster.address, deadline_s=DEADLINE_S) as kv:
             play(kv, seed)
             client = kv.opened()
-            _finished(client._run(lambda: nothing_is_held(client)))
+            _finished(client._runtime.run(lambda: nothing_is_held(client)))
     finally:
         cluster.end()
 

@@ -108,10 +108,10 @@ def test_an_interrupted_write_never_follows_a_later_one(tmp_path: Path, how: str
     in_handler = how != "after it"
     with shardkv.open_sync(tmp_path) as kv:
         client, busy = kv.opened(), threading.Event()
-        direct, background = client._direct, kv._presence.here().background
+        direct, background = client._runtime.direct, kv._presence.here().background
 
         def first() -> None:
-            client._direct = None  # as if another write were waiting
+            client._runtime.direct = None  # as if another write were waiting
             kv.put_many({"k": b"first"}) if how == "put_many" else kv.put("k", b"first")
 
         def start(*args: Any) -> None:
@@ -124,7 +124,7 @@ def test_an_interrupted_write_never_follows_a_later_one(tmp_path: Path, how: str
             later()
 
         def later() -> None:
-            client._direct = lambda *args: (direct(*args), busy.set())[0]
+            client._runtime.direct = lambda *args: (direct(*args), busy.set())[0]
             kv.put("k", b"later")
             raise KeyboardInterrupt
 
@@ -144,7 +144,7 @@ def test_an_interrupted_write_never_follows_a_later_one(tmp_path: Path, how: str
                     later()
             kv.put_many({"behind both": b""})
             assert kv.get("k").value == b"later", at
-            assert not any(client._order.unfinished.values())
+            assert not any(client._runtime.order.unfinished.values())
     assert at > 20
 
 
@@ -163,7 +163,7 @@ def test_a_write_waits_for_an_interrupted_write_until_its_deadline_and_for_nothi
             run(trio.sleep_forever).send(None)
 
         with pytest.raises(KeyboardInterrupt):
-            paused(client._run, lambda: kv.put_many({"k": b""}, check=True))
+            paused(client._runtime.run, lambda: kv.put_many({"k": b""}, check=True))
         with pytest.raises(shardkv.Unavailable, match="this thread has interrupted"):
             paused(client._writing(None, [b"other"]), lambda: kv.put("k", b"", deadline_s=0.01))
         assert kv.put("k", b"") == 2
@@ -242,11 +242,11 @@ def test_the_deadline_of_a_lock_counts_from_the_call(tmp_path: Path) -> None:
     """The call begins an hour before the loop hears of it."""
     with shardkv.open_sync(tmp_path) as kv, kv.lock("job", ttl=7200):
         client = kv.opened()
-        lock, now = kv.lock("job", ttl=60, deadline_s=3600), client._now
-        client._now = lambda: now() - 3600
+        lock, now = kv.lock("job", ttl=60, deadline_s=3600), client._runtime.now
+        client._runtime.now = lambda: now() - 3600
         with pytest.raises(shardkv.Unavailable):
             enter(lock)
-        client._now = now
+        client._runtime.now = now
 
 
 def test_a_client_that_closes_first_gives_back_the_lock_of_a_cancelled_call(cluster: Cluster) -> None:

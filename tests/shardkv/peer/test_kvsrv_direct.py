@@ -112,7 +112,7 @@ def test_both_ways_store_the_same_bytes(tmp_path: Path) -> None:
     for direct in (True, False):
         with shardkv.open_sync(tmp_path / str(direct)) as kv:
             if not direct:
-                kv.opened()._direct = None
+                kv.opened()._runtime.direct = None
             kv.put("a", b"1")
             kv.put("b", bytes(10_000))
             kv.txn(txn.put("b", bytes(20_000)), txn.put("b", b"short"), txn.delete("a"), txn.add("n", 4))

@@ -1,0 +1,110 @@
+"""Where the calls of a client run. A client is told once, with `Client._use`, before its first call.
+
+constructor    retries run in          a cluster's first attempt    an embedded store's shortcuts
+`Runtime()`    the caller's Trio loop  none                         none
+`on_trio`      the caller's Trio loop  in the calling task          gets
+`on_asyncio`   the background loop     in the calling task          gets
+`in_threads`   the background loop     in the calling thread        gets and writes
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from threading import get_ident
+from typing import Literal, NoReturn, Self
+
+import trio
+
+from shardkv.client.background import Background, Runner, run_here
+from shardkv.client.drivers import Driver, ThreadDriver, TrioDriver
+from shardkv.client.first_attempt import FirstAttempts, Retrier
+from shardkv.client.loop import now
+from shardkv.client.write_order import WriteOrder
+from shardkv.protocol import KeyCommand
+from shardkv.raftlog.net.tcp_client import TcpRpcClient
+from shardkv.raftlog.net.tcp_shared import SharedRpcClient
+from shardkv.replies import Reply, Versioned
+
+Look = Callable[[bytes], Versioned | Literal[False] | None]
+
+
+class InProcess(ABC):
+    """A network whose server is in this process, so that some calls need no request."""
+
+    @abstractmethod
+    def look(self, key: bytes) -> Versioned | Literal[False] | None:
+        """Read a key in the caller's thread. None if it is missing, False if the caller must send a request."""
+
+    @abstractmethod
+    def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
+        """Commit a write in the caller's thread, which waits for the disk. None if the caller must send a request."""
+
+
+@dataclass(slots=True)
+class Runtime:
+    """The fields are plain values, so that a get or a put makes no extra call to find its way."""
+
+    run: Runner = run_here
+    """Does work in the client's loop."""
+    now: Callable[[], float] = trio.current_time
+    """The clock of that loop, for the caller."""
+    first: FirstAttempts | None = None
+    """Makes the first attempt of a call where the caller is."""
+    look: Look | None = None
+    """See `InProcess.look`."""
+    before_look: Callable[[], Awaitable[None]] | None = None
+    """On Trio, each call lets other tasks run, and can be cancelled."""
+    direct: Callable[[KeyCommand, float | None], Reply | None] | None = None
+    """See `InProcess.write`."""
+    order: WriteOrder | None = None
+    """Orders the writes that `direct` does not take."""
+
+    @classmethod
+    def with_driver(cls, client: Retrier, driver: Driver) -> Self:
+        """For tasks in the client's own loop, over real or simulated TCP."""
+        return cls(first=FirstAttempts(client, driver))
+
+    @classmethod
+    def on_trio(cls, client: Retrier, network: object) -> Self:
+        """For tasks in the client's own loop."""
+        if isinstance(network, InProcess):
+            return cls(look=network.look, before_look=trio.lowlevel.checkpoint)
+        assert isinstance(network, TcpRpcClient)
+        return cls.with_driver(client, TrioDriver(network))
+
+    @classmethod
+    def on_asyncio(cls, client: Retrier, background: Background, driver: Driver | None) -> Self:
+        """For asyncio tasks. An embedded store has no `driver`."""
+        if isinstance(network := background.network, InProcess):
+            return cls(background.awaited, now, look=network.look)
+        assert driver is not None
+        return cls(background.awaited, now, FirstAttempts(client, driver))
+
+    @classmethod
+    def in_threads(cls, client: Retrier, background: Background) -> Self:
+        """For callers that block their thread."""
+        if not isinstance(network := background.network, InProcess):
+            assert isinstance(network, SharedRpcClient)
+            network.soon, network.now = background.soon, now
+            return cls(background.blocking, now, FirstAttempts(client, ThreadDriver(network)))
+        order = WriteOrder(background)
+        unfinished, write = order.unfinished, network.write
+
+        def direct(command: KeyCommand, deadline_s: float | None) -> Reply | None:
+            return None if unfinished.get(get_ident()) else write(command, deadline_s)
+
+        return cls(background.blocking, now, look=network.look, direct=direct, order=order)
+
+    def in_loop(self) -> Runtime:
+        """The runtime for the client's own tasks, such as the renewal of a lock."""
+        return Runtime(now=self.now, look=self.look, before_look=self.before_look)
+
+    def close(self) -> None:
+        """Refuse further calls. Only a client on Trio needs this: a closed `Background` refuses them itself."""
+        self.run, self.first = _closed, None
+
+
+def _closed(work: object, /) -> NoReturn:
+    raise RuntimeError("this client is closed")
