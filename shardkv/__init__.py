@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from shardkv import txn as txn
     from shardkv.client.api import Client as Client
     from shardkv.client.connecting import connect as connect
-    from shardkv.client.connecting import connect_sync as connect_sync
     from shardkv.client.lock import Lock as Lock
     from shardkv.client.lock import SyncLock as SyncLock
     from shardkv.client.scan import Scan as Scan
     from shardkv.client.sync import SyncClient as SyncClient
     from shardkv.client.sync import SyncScan as SyncScan
     from shardkv.client.sync import SyncWatch as SyncWatch
+    from shardkv.client.sync import connect_sync as connect_sync
     from shardkv.client.watch import Watch as Watch
     from shardkv.config import ShardConfig as ShardConfig
     from shardkv.embedded import open as open
@@ -59,7 +59,7 @@ _HOMES = {
     "Versioned": "replies",
     "SyncClient": "client.sync",
     "connect": "client.connecting",
-    "connect_sync": "client.connecting",
+    "connect_sync": "client.sync",
     "open": "embedded",
     "open_sync": "embedded",
     "ShardConfig": "config",

@@ -12,8 +12,8 @@ presence                           a client of threads in each process, until it
 runtime                            where the calls of a client run: on Trio, on asyncio or in threads
 core                               a read or a write, until its outcome or its deadline
 options                            the arguments of `connect`
-api, sync                          `Client` and `SyncClient`
-connecting                         `connect` and `connect_sync`
+api, connecting                    `Client` and `connect`
+sync                               `SyncClient` and `connect_sync`
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from shardkv.client.api import Client as Client
     from shardkv.client.api import Options as Options
     from shardkv.client.connecting import connect as connect
-    from shardkv.client.connecting import connect_sync as connect_sync
     from shardkv.client.scan import Scan as Scan
     from shardkv.client.sync import SyncClient as SyncClient
     from shardkv.client.sync import SyncScan as SyncScan
     from shardkv.client.sync import SyncWatch as SyncWatch
+    from shardkv.client.sync import connect_sync as connect_sync
     from shardkv.replies import Row as Row
     from shardkv.replies import Versioned as Versioned
 

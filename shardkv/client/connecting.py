@@ -1,11 +1,11 @@
-"""Connect to a cluster: `connect` on Trio and asyncio, `connect_sync` in scripts and threads."""
+"""Connect to a cluster from Trio or asyncio."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial, wraps
+from functools import wraps
 from random import SystemRandom
 from typing import Any, ParamSpec, TypeVar, Unpack
 
@@ -16,7 +16,6 @@ from shardkv.client.background import Background, nothing
 from shardkv.client.opening import only_async_with
 from shardkv.client.options import Options, Where, _located, find_token
 from shardkv.client.runtime import Runtime
-from shardkv.client.sync import SyncClient
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
 
@@ -110,11 +109,3 @@ async def in_use(network: AbstractAsyncContextManager[Any], client: Client) -> A
             finally:
                 if driver is not None:
                     driver.close()
-
-
-def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
-    """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
-    `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
-    addresses, options = _located(where, options)
-    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
-    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))

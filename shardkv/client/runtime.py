@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from threading import get_ident
-from typing import Literal, NoReturn, Self
+from typing import TYPE_CHECKING, Literal, NoReturn, Self
 
 import trio
 
@@ -21,11 +21,13 @@ from shardkv.client.background import Background, Runner, run_here
 from shardkv.client.drivers import Driver, ThreadDriver, TrioDriver
 from shardkv.client.first_attempt import FirstAttempts, Retrier
 from shardkv.client.loop import now
-from shardkv.client.write_order import WriteOrder
 from shardkv.protocol import KeyCommand
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
 from shardkv.replies import Reply, Versioned
+
+if TYPE_CHECKING:
+    from shardkv.client.write_order import WriteOrder
 
 Look = Callable[[bytes], Versioned | Literal[False] | None]
 
@@ -89,6 +91,8 @@ class Runtime:
             assert isinstance(network, SharedRpcClient)
             network.soon, network.now = background.soon, now
             return cls(background.blocking, now, FirstAttempts(client, ThreadDriver(network)))
+        from shardkv.client.write_order import WriteOrder  # commands start faster without it
+
         order = WriteOrder(background)
         unfinished, write = order.unfinished, network.write
 

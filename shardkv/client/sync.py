@@ -6,11 +6,13 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 
 from shardkv.client.api import Client
 from shardkv.client.background import Background
+from shardkv.client.connecting import _unopened
 from shardkv.client.lock import SyncLock
+from shardkv.client.options import Options, Where, _located
 from shardkv.client.presence import PerProcess, Presence, Present
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
@@ -21,6 +23,14 @@ from shardkv.replies import Change, Row
 A = TypeVar("A")
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+def connect_sync(where: Where, **options: Unpack[Options]) -> SyncClient:
+    """Connect to a cluster from a script or a thread: `with shardkv.connect_sync("127.0.0.1:7000") as kv`. Without
+    `with`, it is closed by `close`, when it is dropped, or at the exit. The arguments are those of `connect`."""
+    addresses, options = _located(where, options)
+    _unopened(SharedRpcClient, addresses, **options)  # raises now if an option is wrong
+    return SyncClient(partial(_unopened, SharedRpcClient, addresses, **options))
 
 
 def _finished(call: Coroutine[Any, Any, T]) -> T:
