@@ -32,9 +32,8 @@ import trio
 
 from shardkv.client.api import DEADLINE_S, Client, make_group_client
 from shardkv.client.background import Background, closing
-from shardkv.client.connecting import in_use
+from shardkv.client.connecting import in_use, only_async_with
 from shardkv.client.loop import loop
-from shardkv.client.opening import only_async_with
 from shardkv.client.runtime import InProcess
 from shardkv.client.sync import SyncClient
 from shardkv.codes import MAX_REASON_CHARS, Code, error

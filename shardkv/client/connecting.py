@@ -7,13 +7,12 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import wraps
 from random import SystemRandom
-from typing import Any, ParamSpec, TypeVar, Unpack
+from typing import Any, Generic, NoReturn, ParamSpec, TypeVar, Unpack
 
 import trio
 
 from shardkv.client.api import Client, make_client
 from shardkv.client.background import Background, nothing
-from shardkv.client.opening import only_async_with
 from shardkv.client.options import Options, Where, _located, find_token
 from shardkv.client.runtime import Runtime
 from shardkv.raftlog.net.tcp_client import TcpRpcClient
@@ -21,6 +20,39 @@ from shardkv.raftlog.net.tcp_shared import SharedRpcClient
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+def only_async_with(call: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
+    """Tell a program that forgets `async with` to use that, or `shardkv.NAME_sync`. Python's message names an inner class."""
+
+    @wraps(call)
+    def opening(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:
+        return _Opening(call(*args, **kwargs), call.__name__)
+
+    return opening
+
+
+class _Opening(Generic[T]):
+    def __init__(self, manager: AbstractAsyncContextManager[T], name: str) -> None:
+        self._manager = manager
+        self._advice = (
+            f"write `async with shardkv.{name}(...) as kv`, or without async `with shardkv.{name}_sync(...) as kv`"
+        )
+
+    async def __aenter__(self) -> T:
+        return await self._manager.__aenter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return await self._manager.__aexit__(*error)
+
+    def __enter__(self) -> NoReturn:
+        raise TypeError(f"this needs `async with`: {self._advice}")
+
+    def __exit__(self, *error: Any) -> None:
+        """Python looks for it before it calls `__enter__`."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"there is no {name!r} before the client is open: {vars(self).get('_advice')}")
 
 
 def _unopened(

@@ -38,11 +38,11 @@ import trio
 
 from shardkv import txn
 from shardkv.arguments import deadline_seconds, key_bytes, ttl_ms
-from shardkv.client.background import Runner
 from shardkv.client.group_caller import another_format
 from shardkv.client.loop import soon_here
 from shardkv.client.presence import PerProcess
 from shardkv.client.router import REFUSED, Router
+from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
 from shardkv.client.watch import LOOK_S, SILENT_S, Lookouts, Watch
 from shardkv.codes import Code
@@ -74,8 +74,7 @@ more of these checks than a short one."""
 class LockClient(Protocol):
     """What a lock uses of a `Client`."""
 
-    _run: Runner
-    _now: Callable[[], float]
+    _runtime: Runtime
     _router: Router
     _holds: Holds
     _lookouts: Lookouts

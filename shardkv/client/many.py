@@ -29,6 +29,7 @@ from shardkv.client.background import Runner, going_on
 from shardkv.client.first_attempt import REQUEST_BYTES, FirstAttempts, ReadRequest, Request, WriteRequest
 from shardkv.client.in_flight import BYTES_AT_ONCE, CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
+from shardkv.client.runtime import Runtime
 from shardkv.client.session import encoded, get_result, read_result
 from shardkv.codes import Code
 from shardkv.config import shard_of
@@ -61,8 +62,7 @@ NOT_SENT = "not sent, because an earlier request of this call failed"
 class Sender(Protocol):
     """What these calls use of a `Client`."""
 
-    _run: Runner
-    _first: FirstAttempts | None
+    _runtime: Runtime
     _router: Router
     _in_flight: defaultdict[int, InFlightBytes]
 

@@ -10,10 +10,11 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
-from shardkv.client.background import Runner, going_on
-from shardkv.client.first_attempt import FirstAttempts, ReadRequest
+from shardkv.client.background import going_on
+from shardkv.client.first_attempt import ReadRequest
 from shardkv.client.in_flight import CALLS_AT_ONCE, InFlightBytes, call_each
 from shardkv.client.router import Router
+from shardkv.client.runtime import Runtime
 from shardkv.client.session import read_result
 from shardkv.errors import KvError
 from shardkv.limits import MAX_PAGE_ROWS
@@ -29,8 +30,7 @@ _KEY, _VALUE = itemgetter(0), itemgetter(1)
 class PageReader(Protocol):
     """What a scan uses of a `Client`."""
 
-    _run: Runner
-    _first: FirstAttempts | None
+    _runtime: Runtime
     _router: Router
     _in_flight: defaultdict[int, InFlightBytes]
 
