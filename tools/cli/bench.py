@@ -36,28 +36,28 @@ class Output:
 
 @click.group(cls=Group)
 def bench() -> None:
-    """How fast it is on this machine, beside what the machine's disk does at the moment.
+    """Benchmark shardkv on this machine, and measure the raw disk for comparison.
 
     \b
     Example: shardkv bench kv --quick
-    Every benchmark works in a temporary directory, with real processes and synced disks, and ends all of them.
+    Every benchmark works in a temporary directory, with real processes and synced disks, and stops them afterwards.
     """
 
 
 def bench_options(command: F) -> F:
     """`--quick`, `--full`, `--dir`, `--picture`, `--markdown`, `--json`: of every benchmark."""
     command = json_option(command)
-    command = click.option("--markdown", is_flag=True, help="The tables as in the docs.")(command)
+    command = click.option("--markdown", is_flag=True, help="Print Markdown tables.")(command)
     command = click.option(
         "--picture",
         type=click.Path(dir_okay=False, path_type=Path),
-        help="Write the pictures here, as SVG; to a .html, a page with the tables too.",
+        help="Write the charts to this SVG file, or charts and tables to a .html file.",
     )(command)
     command = click.option(
         "--dir",
         "parent",
         type=click.Path(exists=True, file_okay=False, path_type=Path),
-        help="Where the temporary directory is made: the disk to measure.  [default: the system's]",
+        help="Create the temporary directory here, on the disk to measure.  [default: the system's]",
     )(command)
     command = click.option("--full", "form", flag_value="full", help="A longer run, with more cases.")(command)
     return click.option("--quick", "form", flag_value="quick", help="A short run, of about two minutes.")(command)
@@ -119,7 +119,7 @@ def numbers(context: click.Context, parameter: click.Parameter, text: str | None
     try:
         found = tuple(int(word) for word in text.split(",")) if text else ()
     except ValueError:
-        raise click.BadParameter(f"{text!r} is no list of numbers with commas between") from None
+        raise click.BadParameter(f"{text!r} is not a comma-separated list of numbers") from None
     if any(number < 0 for number in found):
         raise click.BadParameter("a number is negative")
     return found
@@ -139,17 +139,19 @@ def names(allowed: Sequence[str]) -> Callable[..., tuple[str, ...]]:
 
 
 @bench.command()
-@click.option("--against", type=click.Choice(["etcd", "redis"]), help="Measure this beside ours, in turn.")
+@click.option(
+    "--against", type=click.Choice(["etcd", "redis"]), help="Also measure this system, in alternating rounds."
+)
 @click.option("--operations", callback=names(("put", "get", "95/5", "50/50")), metavar="put,get,95/5,50/50")
 @click.option("--clients", callback=numbers, metavar="1,8,...", help="Sessions with one request outstanding each.")
 @click.option("--values", callback=numbers, metavar="16,128,...", help="Sizes of values in bytes.")
 @click.option("--keys", callback=names(("uniform", "zipf")), metavar="uniform,zipf")
-@click.option("--drivers", callback=names(("wire", "client")), metavar="wire,client", help="What the clients are.")
-@click.option("--connections", callback=numbers, metavar="1,0", help="Connections they share; 0 for one each.")
+@click.option("--drivers", callback=names(("wire", "client")), metavar="wire,client", help="Client implementations.")
+@click.option("--connections", callback=numbers, metavar="1,0", help="Shared connections; 0 for one per client.")
 @click.option("--groups", callback=numbers, metavar="1,2,...", help="Shard groups of 3 peers.")
-@click.option("--lease-reads", is_flag=True, help="Leaders answer gets under a lease, without asking the others.")
+@click.option("--lease-reads", is_flag=True, help="Serve reads under a leader lease, without a quorum round trip.")
 @click.option("--generators", default=1, show_default=True, type=click.IntRange(1, 8), help="Load generator processes.")
-@click.option("--rounds", type=click.IntRange(1), help="How often each case is measured.")
+@click.option("--rounds", type=click.IntRange(1), help="Measurements per case.")
 @click.option("--seconds", type=click.FloatRange(0.1), help="How long a case is measured in each round.")
 @bench_options
 def kv(
@@ -171,7 +173,7 @@ def kv(
     markdown: bool,
     as_json: bool,
 ) -> None:
-    """Measure puts and gets: operations per second, latencies, processor time, requests and syncs.
+    """Measure puts and gets: operations per second, latencies, CPU time, requests and syncs.
 
     \b
     Example: shardkv bench kv --operations put --clients 64,512 --rounds 3
@@ -213,11 +215,11 @@ def kv(
 
 
 @bench.command()
-@click.option("--networks", callback=names(("reliable", "unreliable")), help="Only these cases, with commas.")
+@click.option("--networks", callback=names(("reliable", "unreliable")), help="Cases to run, comma-separated.")
 @click.option(
-    "--down", callback=names(("nobody", "follower", "leader", "rolling")), help="Only these cases, with commas."
+    "--down", callback=names(("nobody", "follower", "leader", "rolling")), help="Cases to run, comma-separated."
 )
-@click.option("--rounds", type=click.IntRange(1), help="How often each case is measured.")
+@click.option("--rounds", type=click.IntRange(1), help="Measurements per case.")
 @bench_options
 def controllers(
     networks: tuple[str, ...],
@@ -252,9 +254,11 @@ def controllers(
 
 
 @bench.command()
-@click.option("--parts", callback=names(("restart", "catch-up", "move", "fail-over")), help="Only these, with commas.")
+@click.option(
+    "--parts", callback=names(("restart", "catch-up", "move", "fail-over")), help="Parts to run, comma-separated."
+)
 @click.option("--keys", callback=numbers, metavar="10000,...", help="Numbers of keys to restart with.")
-@click.option("--trials", type=click.IntRange(1), help="Of fail-over, of each way.")
+@click.option("--trials", type=click.IntRange(1), help="Trials for each kind of failover.")
 @bench_options
 def recovery(
     parts: tuple[str, ...],
@@ -285,7 +289,7 @@ def recovery(
 
 
 @bench.command()
-@click.option("--parts", callback=names(("groups", "idle", "growth")), help="Only these, with commas.")
+@click.option("--parts", callback=names(("groups", "idle", "growth")), help="Parts to run, comma-separated.")
 @click.option("--keys", callback=numbers, metavar="10000,...", help="Numbers of keys to grow to.")
 @bench_options
 def scale(

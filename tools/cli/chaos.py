@@ -26,21 +26,19 @@ _CODES = {"passed": 0, "violation": VIOLATION, "no convergence": NO_CONVERGENCE}
 
 
 @click.command()
-@click.option("--minutes", type=click.FloatRange(0, min_open=True), help="How long.  [default: 5]")
+@click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Duration of the run.  [default: 5]")
 @click.option(
     "--cycles",
     type=click.IntRange(1),
-    help="Instead of --minutes: each fault and pair this often.",
+    help="Instead of --minutes: inject each fault and pair of faults this many times.",
 )
-@click.option("--seed", type=click.IntRange(0), help="Decides all random choices.  [default: a new one]")
+@click.option("--seed", type=click.IntRange(0), help="Seed for all random choices.  [default: a new one]")
 @click.option("--faults", metavar="NAME,...", help="Only these faults or kinds of faults; see --list.")
 @click.option("--system", metavar="MODULE:CLASS", help="Crash your own servers; see docs/testing/testing-servers.md.")
 @click.option("--peers", type=click.IntRange(1, 9), default=3, show_default=True, help="Controller peers.")
 @click.option("--groups", type=click.IntRange(1, 20), default=2, show_default=True, help="Shard groups.")
 @click.option("--replicas", type=click.IntRange(1, 9), default=3, show_default=True, help="Peers of a shard group.")
-@click.option(
-    "--clients", type=click.IntRange(1, 500), default=8, show_default=True, help="How many clients there are."
-)
+@click.option("--clients", type=click.IntRange(1, 500), default=8, show_default=True, help="Number of clients.")
 @click.option(
     "--bulk",
     type=click.FloatRange(0, 1000),
@@ -63,7 +61,7 @@ _CODES = {"passed": 0, "violation": VIOLATION, "no convergence": NO_CONVERGENCE}
     multiple=True,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     metavar="REPORT",
-    help="Do not run anything. Add up these reports.",
+    help="Summarize these reports instead of running.",
 )
 @json_option
 def chaos(
@@ -85,7 +83,7 @@ def chaos(
 ) -> None:
     """Inject faults into real servers under load, then check what their clients saw and what is on their disks.
 
-    Kills, pauses, partitions, slow and lossy links, disks that are full, fail, forget or hang, clocks that jump,
+    Kills, pauses, partitions, slow and lossy links, disks that are full, fail, lose writes or hang, clocks that jump,
     changes of the configuration, and pairs of these. The report is a page (report.html) with its figures
     (report.json) and every operation (history.jsonl, for `shardkv check`). After a failure there are also all
     directories and logs (cluster/), and, if the answers are wrong, a picture of them (history.html).

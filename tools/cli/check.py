@@ -29,15 +29,13 @@ UNKNOWN = 4
     default="versioned",
     show_default=True,
     metavar="NAME",
-    help="What was used: versioned (keys with versions), register, counter, set, queue, lock, append (lists in "
+    help="Data model: versioned (keys with versions), register, counter, set, queue, lock, append (lists in "
     "transactions), or your own MODULE:CLASS.",
 )
-@click.option("--initial", metavar="JSON", help="The state at the beginning.")
-@click.option("--isolation", metavar="LEVEL", help="With --model append: what the transactions should be.")
-@click.option("--by-key", is_flag=True, help="Of Jepsen: each value is [KEY, VALUE].")
-@click.option(
-    "--strict", is_flag=True, help="Do not pass a history in which keys begin at version 1 again after a delete."
-)
+@click.option("--initial", metavar="JSON", help="The model's initial state.")
+@click.option("--isolation", metavar="LEVEL", help="With --model append: the isolation level to check.")
+@click.option("--by-key", is_flag=True, help="For Jepsen histories: each value is [KEY, VALUE].")
+@click.option("--strict", is_flag=True, help="Reject a history in which versions restart at 1 after a delete.")
 @click.option(
     "--jumps", is_flag=True, help="A put may give any greater version, as the first one after a restore does."
 )
@@ -47,7 +45,7 @@ UNKNOWN = 4
     type=click.IntRange(1),
     default=3_000_000,
     show_default=True,
-    help="The most steps of the search for each key.",
+    help="Maximum search steps per key.",
 )
 @json_option
 def check(
@@ -63,7 +61,7 @@ def check(
     as_json: bool,
 ) -> None:
     """Check whether a history of operations is linearizable, or its transactions serializable. docs/testing/history-format.md
-    describes the file; - reads standard input. It may also be a history of Jepsen, as EDN or JSON, and packed with gzip.
+    describes the file; - reads standard input. It may also be a Jepsen history in EDN or JSON, and may be gzipped.
 
     \b
     Examples: shardkv check history.jsonl --html why.html

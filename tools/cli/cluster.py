@@ -62,7 +62,7 @@ def _do(folder: Path, work: Callable[[Any], Awaitable[Any]]) -> Any:
 @click.option(
     "--detach",
     is_flag=True,
-    help="Return when the cluster is up. Otherwise wait for Ctrl-C, which ends it.",
+    help="Return when the cluster is up. Without this, run until Ctrl-C.",
 )
 @dir_option
 @json_option
@@ -155,7 +155,7 @@ def _advise(folder: Path, redis: int, shards: int) -> None:
     if redis and count > 1 and not _given("shards") and (manifest is None or not manifest.redis):
         warn(
             f"the cluster has {count} shards, and MULTI and MSET work only on keys of one shard: give such keys the same "
-            f"part in braces, as in {{user7}}:name. For a single shard, as in one Redis, make a new cluster with "
+            f"hash tag, as in {{user7}}:name. For a single shard, as in one Redis, make a new cluster with "
             f"`{shell.command('shardkv up', groups=1, shards=1, redis=redis)}` in a new --dir"
         )
 
@@ -215,7 +215,7 @@ def _fitting_settings(folder: Path) -> dict[str, Any]:
 @dir_option
 @json_option
 def down(folder: Path, as_json: bool) -> None:
-    """Stop all peers. Leaders hand over first if they can.
+    """Stop all peers. Leaders transfer leadership first if they can.
 
     \b
     Example: shardkv down
@@ -227,7 +227,7 @@ def down(folder: Path, as_json: bool) -> None:
 
 @click.group(cls=Group)
 def peer() -> None:
-    """Commands for one peer. Its name is server-GROUP-NUMBER.
+    """Manage one peer (node). Peers are named server-GROUP-NUMBER.
 
     \b
     Example: shardkv peer kill server-0-1
@@ -257,10 +257,10 @@ def _peer_command(name: str, text: str, example: str) -> None:
         put_out({"name": peer_name, "done": name}) if as_json else click.echo(f"{peer_name}: {name} done")
 
 
-_peer_command("kill", "End it at once, with kill -9.", "server-0-1")
-_peer_command("stop", "Hand over leadership, then end. It warns if the group has no majority then.", "server-1-0")
-_peer_command("start", "Start it from its own disk, and wait until it listens.", "server-0-1")
-_peer_command("pause", "Stop its process for a while (SIGSTOP). Its connections stay open.", "server-2-0")
+_peer_command("kill", "Kill the peer with SIGKILL.", "server-0-1")
+_peer_command("stop", "Stop the peer after a leadership transfer. Warns if its group loses quorum.", "server-1-0")
+_peer_command("start", "Start the peer from its data directory, and wait until it listens.", "server-0-1")
+_peer_command("pause", "Suspend the peer with SIGSTOP. Its connections stay open.", "server-2-0")
 _peer_command("resume", "Continue a paused peer (SIGCONT).", "server-2-0")
 
 
@@ -269,13 +269,13 @@ _peer_command("resume", "Continue a paused peer (SIGCONT).", "server-2-0")
 @dir_option
 @json_option
 def replace(peer_name: str, folder: Path, as_json: bool) -> None:
-    """Create a new directory for a peer whose disk is lost. Its group fills it.
+    """Replace a peer's lost or corrupt data directory. The peer then catches up from its group.
 
-    A majority of the group must be running. It fills the new disk. What is left of the old directory is kept as
-    NAME.replaced. If it is a link or a mount point, or has other files, it stays, and the old data moves to `replaced` in it.
+    A majority of the group must be running. The old directory is renamed to NAME.replaced. If it is a symlink or a
+    mount point, or has unrelated files, the old data moves to its subdirectory `replaced` instead.
 
-    If `shardkv up` runs the cluster, the peer is started too. If `shardkv init` made it, run this command on the peer's
-    machine; --dir is the folder with NAME.toml. Then start the peer with `shardkv serve NAME.toml`, without --new.
+    In a `shardkv up` cluster, the peer is also started. In a `shardkv init` cluster, run this command on the peer's
+    machine, with NAME.toml in --dir. Then start the peer with `shardkv serve NAME.toml`, without --new.
 
     \b
     Examples: shardkv peer replace server-1-2
@@ -298,8 +298,8 @@ def replace(peer_name: str, folder: Path, as_json: bool) -> None:
 
 @peer.command("add")
 @click.argument("peer_name", metavar="NAME")
-@click.option("--address", metavar="HOST:PORT", help="Where it will listen. Only for a cluster of `shardkv init`.")
-@click.option("--wait", is_flag=True, help="Also in a cluster of `shardkv init`, return only when it votes.")
+@click.option("--address", metavar="HOST:PORT", help="The new peer's address. Only for a cluster of `shardkv init`.")
+@click.option("--wait", is_flag=True, help="Wait until the peer is a voter, even in a `shardkv init` cluster.")
 @dir_option
 @json_option
 def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as_json: bool) -> None:
@@ -340,10 +340,10 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
 @dir_option
 @json_option
 def remove_member(peer_name: str, folder: Path, as_json: bool) -> None:
-    """Remove a peer from its group for good, whether it runs or not. If it leads, it hands over first. Then it ends.
+    """Permanently remove a peer from its group. A running peer transfers leadership and exits.
 
-    It is refused, with exit code 2, if the voters that stay and work would be no majority. If the command is
-    interrupted, run it again. If `shardkv up` runs the cluster, the peer's directory is kept as NAME.removed.
+    Fails with exit code 2 if the remaining healthy voters would not form a majority. You can interrupt and rerun the
+    command. In a `shardkv up` cluster, the peer's directory is kept as NAME.removed.
 
     \b
     Example: shardkv peer remove server-0-0
@@ -367,7 +367,7 @@ def group() -> None:
 @group.command("add")
 @click.argument("gid", type=click.IntRange(1))
 @click.option("--replicas", default=3, show_default=True, help="Peers of a new group.")
-@click.option("--address", metavar="HOST:PORT,...", help="Its peers. Only for a cluster of `shardkv init`.")
+@click.option("--address", metavar="HOST:PORT,...", help="Peer addresses. Only for a cluster of `shardkv init`.")
 @dir_option
 @json_option
 def add(gid: int, replicas: int, address: str | None, folder: Path, as_json: bool) -> None:

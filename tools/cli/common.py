@@ -219,7 +219,7 @@ def dir_option(command: F) -> F:
 
 def json_option(command: F) -> F:
     """`--json`, results for programs."""
-    return click.option("--json", "as_json", is_flag=True, help="Results as JSON, an object per line.")(command)
+    return click.option("--json", "as_json", is_flag=True, help="Print JSON, one object per line.")(command)
 
 
 def client_options(command: F) -> F:
@@ -229,7 +229,7 @@ def client_options(command: F) -> F:
         type=click.FloatRange(min=0, min_open=True),
         default=None,
         metavar="SECONDS",
-        help="How long to try.  [default: 10, of changes 60]",
+        help="Timeout in seconds.  [default: 10, or 60 for a configuration change]",
     )(json_option(command))
     return place_options(command)
 
@@ -241,7 +241,7 @@ def place_options(command: F) -> F:
         "connect",
         envvar="SHARDKV_CONNECT",
         metavar="HOST:PORT,...",
-        help="Some of the cluster's peers, instead of --dir (or SHARDKV_CONNECT).",
+        help="Addresses of one or more peers, instead of --dir (or SHARDKV_CONNECT).",
     )(command)
     return dir_option(command)
 

@@ -227,7 +227,7 @@ async def _show_progress(client: ControllerClient) -> None:
 def join(
     gid: int, addresses: tuple[str, ...], folder: Path, connect: str | None, deadline: float | None, as_json: bool
 ) -> None:
-    """Add group GID and move shards to it. Without --address, the addresses are read from the cluster's directory.
+    """Add group GID and rebalance the shards. Without --address, the addresses are read from the cluster's directory.
 
     \b
     Example: shardkv ctrl join 2
@@ -303,7 +303,9 @@ def move(shard: int, gid: int, folder: Path, connect: str | None, deadline: floa
 
 @ctrl.command()
 @click.argument("request", required=False)
-@click.option("--accept-loss", is_flag=True, help="Do not wait for a silent group. Writes that only it has are lost.")
+@click.option(
+    "--accept-loss", is_flag=True, help="Do not wait for an unreachable group. Writes that only it has are lost."
+)
 @client_options
 def cancel(
     request: str | None,
@@ -369,7 +371,7 @@ def _request(text: str | None) -> bytes | None:
 @click.argument("request")
 @client_options
 def request(request: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
-    """Show what became of a join, leave or move that timed out.
+    """Show the outcome of a join, leave or move that timed out.
 
     The error message of that command contains the REQUEST, 32 hex digits. `ctrl status` also shows it while it waits, and
     `ctrl history --json` afterwards.

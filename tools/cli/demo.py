@@ -34,7 +34,7 @@ PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
     help="The configuration is kept by a Raft group (kvraft), or by one server (kvsrv).",
 )
 @click.option("--down", type=click.Choice(["follower", "leader"]), default="follower", show_default=True)
-@click.option("--lease-reads", is_flag=True, help="Leaders answer gets under their lease, without asking the others.")
+@click.option("--lease-reads", is_flag=True, help="Serve reads under a leader lease, without a quorum round trip.")
 @click.option("--keep", is_flag=True, help="Keep the directory even if the run passed.")
 @click.option(
     "--html",
@@ -45,7 +45,7 @@ PUBLISHED = {3: ("32.4", "9007"), 5: ("51.2", "9580")}
 def demo(
     peers: str | None, store: str, down: str, lease_reads: bool, keep: bool, html: Path | None, as_json: bool
 ) -> None:
-    """Watch the controller group lose a peer (kill -9), go on, and get it back from its own disk.
+    """Kill a controller (kill -9), and watch its group stay available and the peer recover from its own disk.
 
     The scenario TestRaftPeerDown5D on real processes and real disks, in a temporary directory.
 

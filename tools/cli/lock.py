@@ -48,14 +48,14 @@ _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of prctl(2)
     default=60.0,
     show_default=True,
     metavar="SECONDS",
-    help="If this machine dies or is cut off, the lock is free after this time.",
+    help="The lock expires this long after its holder crashes or becomes unreachable.",
 )
 @click.option(
     "--wait",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
     help="Give up if the lock is not free after this time, but not before one second. With 0, try once.  "
-    "[default: wait for ever]",
+    "[default: wait forever]",
 )
 @place_options
 @json_option
@@ -75,7 +75,7 @@ def lock(
     cannot be run. If the lock is lost, for example because the network is down, the command is ended, first with SIGTERM
     and then with SIGKILL. Signals are passed on to the command.
 
-    The command finds a number in the variable SHARDKV_LOCK_TOKEN. It is greater for each holder of the lock.
+    The command gets a fencing token in SHARDKV_LOCK_TOKEN: a number that increases with each holder of the lock.
 
     \b
     Example: shardkv lock backup --ttl 60 -- ./backup.sh

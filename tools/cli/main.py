@@ -21,7 +21,7 @@ READER_GONE = 141
 
 SECTIONS = {
     "Run a cluster": {
-        "up": ("cluster:up", "Start a cluster on this machine, or its dead peers."),
+        "up": ("cluster:up", "Start a cluster on this machine, or restart its dead peers."),
         "down": ("cluster:down", "Stop all peers of the cluster."),
         "status": ("status:status", "Show the state of every peer."),
         "top": ("top:top", "Show the running cluster as a dashboard."),
@@ -35,26 +35,26 @@ SECTIONS = {
         "watch": ("data:watch", "Show a key each time it changes."),
         "lock": ("lock:lock", "Run a command under a lock, so that it runs only once at a time."),
         "ctrl": ("ctrl:ctrl", "Show or change the configuration: which group owns which shard."),
-        "recover": ("recover:recover", "Bring back the shards of a group that has lost its majority."),
-        "token": ("token:token", "Make, list and withdraw tokens: who may use the cluster, and how."),
+        "recover": ("recover:recover", "Recover the shards of a group that has lost its majority."),
+        "token": ("token:token", "Create, list and revoke authentication tokens."),
         "init": ("serve:init", "Write the settings files of a cluster on several machines."),
         "serve": ("serve:serve", "Run one peer."),
-        "backup": ("backup:backup", "Save all keys of a running cluster, or of a folder, to a file."),
-        "restore": ("backup:restore", "Make a new cluster, or a folder, from a backup."),
-        "upgrade": ("upgrade:upgrade", "Bring a cluster of an earlier release up to date."),
+        "backup": ("backup:backup", "Back up a cluster or an embedded store to a file."),
+        "restore": ("backup:restore", "Create a cluster or an embedded store from a backup."),
+        "upgrade": ("upgrade:upgrade", "Upgrade a cluster from an earlier release."),
     },
     "Read disks": {
         "inspect": ("inspect.commands:inspect", "Read what is on a peer's disk: log, state, what happened when."),
-        "story": ("story:story", "Create an accident, to learn `inspect` with."),
+        "story": ("story:story", "Generate an example incident to explore with `inspect`."),
     },
     "Crash and check": {
-        "demo": ("demo:demo", "Watch a controller group lose a peer, go on, and get it back."),
+        "demo": ("demo:demo", "Kill a controller, and watch it recover from its disk."),
         "chaos": ("chaos:chaos", "Inject faults into a real cluster, then check its answers."),
-        "simulate": ("simulate:simulate", "Play clusters with faults in virtual time, and check everything."),
+        "simulate": ("simulate:simulate", "Run deterministic simulations of clusters with faults."),
         "powercut": ("powercut:powercut", "Run a program, and check what a power cut may leave of its files."),
         "check": ("check:check", "Check whether a history of gets and puts is linearizable."),
         "failpoints": ("failpoints:failpoints", "Kill, fail or delay a peer at a named step."),
-        "bench": ("bench:bench", "Measure how fast it is on this machine."),
+        "bench": ("bench:bench", "Benchmark shardkv on this machine."),
     },
 }
 """What `shardkv --help` lists, see `common.Sections`."""
@@ -96,7 +96,7 @@ def _show_version(context: click.Context, option: click.Parameter, wanted: bool)
     is_eager=True,
     expose_value=False,
     callback=_show_version,
-    help="Show the version, and what runs: pure Python or compiled modules.",
+    help="Show the version, and whether it is pure Python or compiled.",
 )
 def cli() -> None:
     """A sharded, replicated, durable key/value service.
@@ -140,7 +140,7 @@ def main(command: click.Command = cli) -> None:
 def _run(command: click.Command) -> int:
     """Returns the exit code."""
     if not __debug__:
-        warn("python -O takes away the assertions that guard the data: run without -O")
+        warn("python -O disables the assertions that guard the data: run without -O")
         return USAGE
     try:
         code = command.main(standalone_mode=False)

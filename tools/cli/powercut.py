@@ -29,9 +29,11 @@ SHOWN = 3
 
 @click.command()
 @click.option("--check", required=True, metavar="CHECKER", help="The command that checks the files, in quotes.")
-@click.option("--states", type=click.IntRange(1), default=1000, show_default=True, help="Try at most so many.")
-@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Decides which, if there are more.")
-@click.option("--jobs", type=click.IntRange(1), help="Checks at the same time.  [default: one per core]")
+@click.option(
+    "--states", type=click.IntRange(1), default=1000, show_default=True, help="Maximum crash states to check."
+)
+@click.option("--seed", type=click.IntRange(0), default=1, show_default=True, help="Seed for sampling crash states.")
+@click.option("--jobs", type=click.IntRange(1), help="Parallel checks.  [default: one per core]")
 @click.option(
     "--keep",
     type=click.Path(file_okay=False, path_type=Path),

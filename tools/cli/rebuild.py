@@ -36,7 +36,7 @@ LOST_WITH_THEM = (
     "except admin.token. Make the tokens again with `shardkv token add`."
 )
 
-yes_option = click.option("--yes", is_flag=True, help="Do not ask.")
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 def confirm(question: str, *, yes: bool) -> None:
@@ -53,17 +53,17 @@ def confirm(question: str, *, yes: bool) -> None:
     multiple=True,
     type=click.IntRange(1, MAX_GID),
     metavar="GID",
-    help="Go on without this group, and leave its shards for `shardkv recover`. Repeat it for each group.",
+    help="Skip this group, and leave its shards for `shardkv recover`. Repeat it for each group.",
 )
 @client_options
 def rebuild(lost: tuple[int, ...], folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
-    """Give new, empty controllers the configuration that the groups know. It can be interrupted and run again.
+    """Rebuild the configuration on new, empty controllers from the shard groups. Safe to interrupt and rerun.
 
-    Every group must answer. A move that was under way is undone, unless the new group serves the shard already. Afterwards
-    the old controllers and their tokens are refused. The history and the tokens of programs are lost.
+    Every group must be reachable. An unfinished move is rolled back, unless its target already serves the shard. The
+    old controllers are rejected from then on. The configuration history and all tokens except admin.token are lost.
 
-    `shardkv ctrl renew` makes the empty controllers. In a cluster of `shardkv up` this command does so itself, if most of
-    their directories are gone.
+    Create the empty controllers with `shardkv ctrl renew`. In a `shardkv up` cluster this happens automatically if most
+    of the controllers' directories are gone.
 
     \b
     Example: shardkv ctrl rebuild
@@ -128,7 +128,9 @@ async def _rebuild(
     try:
         num = await api.rebuild(client, groups, sorted(set(lost)), limit)
     except Maybe as late:
-        short = f" with a longer --deadline, since a silent group is named after {GROUP_S:g} s" * (limit < 2 * GROUP_S)
+        short = f" with a longer --deadline, since an unreachable group is named after {GROUP_S:g} s" * (
+            limit < 2 * GROUP_S
+        )
         raise Maybe(f"the rebuild did not end in {limit:g} s: run it again{short}") from late
     made, retired = await api.repairs(client)
     return await client.query(num), next(one for one in made if one.num == num), retired
@@ -136,17 +138,21 @@ async def _rebuild(
 
 @click.command()
 @click.option(
-    "--ctrl", "addresses", multiple=True, metavar="HOST:PORT", help="A controller's new address; each one, in order."
+    "--ctrl",
+    "addresses",
+    multiple=True,
+    metavar="HOST:PORT",
+    help="A controller's new address. Repeat for each, in order.",
 )
 @yes_option
 @dir_option
 @json_option
 def renew(addresses: tuple[str, ...], yes: bool, folder: Path, as_json: bool) -> None:
-    """Replace all controllers by new, empty ones, for `shardkv ctrl rebuild`.
+    """Replace all controllers with new, empty ones, before `shardkv ctrl rebuild`.
 
-    Use it if they have lost their majority for good, and stop the old ones first. What is left of their directories here is
-    kept as NAME.replaced. A cluster of `shardkv up` starts the new ones. For one of `shardkv init` the command writes their
-    settings files: copy them to their machines, move old data there away, and start each with `shardkv serve --new`.
+    Use this after the controllers have permanently lost their majority (quorum). Stop the old ones first. Their local
+    directories are kept as NAME.replaced. In a `shardkv up` cluster the new controllers are started. In a `shardkv
+    init` cluster, copy the new settings files to their machines, move the old data away, and run `shardkv serve --new`.
 
     \b
     Example: shardkv ctrl renew

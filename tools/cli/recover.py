@@ -36,7 +36,7 @@ END_S = 2.0
     type=click.Path(exists=True, path_type=Path),
     help="The directory of a surviving peer, or a backup. With several, each shard comes from its last copy.",
 )
-@click.option("--empty", is_flag=True, help="Shards of which there is no copy begin without keys.")
+@click.option("--empty", is_flag=True, help="Recreate shards that have no copy as empty.")
 @click.option(
     "--to",
     "targets",
@@ -58,10 +58,11 @@ def recover(
     deadline: float | None,
     as_json: bool,
 ) -> None:
-    """Bring back the shards of groups that have lost their majority for good. It can be interrupted and run again.
+    """Recover the shards of groups that have permanently lost their majority (quorum). Safe to interrupt and rerun.
 
-    Stop all peers of these groups first. The command says what may be lost, and asks. Then the groups are given up for ever,
-    and other groups serve their shards. A survivor's directory is only read. --deadline is how long it may get no further.
+    Stop all peers of these groups first. The command lists what may be lost and asks for confirmation. It then retires
+    the groups permanently, and other groups serve their shards. A surviving directory is never modified. The command
+    fails if it makes no progress for --deadline seconds.
 
     \b
     Examples: shardkv recover 2 --from shardkv-data/server-2-0
@@ -173,7 +174,7 @@ def _ask(order: _Order, plan: Plan, warnings: Sequence[str]) -> list[str]:
     )
     for warning in warnings:
         click.echo(f"Warning: {warning}.", err=True)
-    confirm(f"Give up {groups} for ever?", yes=order.yes)
+    confirm(f"Give up {groups} forever?", yes=order.yes)
     return [*losses, *warnings]
 
 

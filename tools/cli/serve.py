@@ -59,9 +59,16 @@ def _how_to_give(row: Setting) -> dict[str, Any]:
 
 
 @click.command()
-@click.option("--out", "folder", required=True, type=click.Path(file_okay=False, path_type=Path), help="Where to.")
 @click.option(
-    "--ctrl", "controllers", multiple=True, required=True, metavar="HOST:PORT", help="A controller; each one."
+    "--out", "folder", required=True, type=click.Path(file_okay=False, path_type=Path), help="Output directory."
+)
+@click.option(
+    "--ctrl",
+    "controllers",
+    multiple=True,
+    required=True,
+    metavar="HOST:PORT",
+    help="A controller's address. Repeat for each.",
 )
 @click.option(
     "--group",
@@ -69,7 +76,7 @@ def _how_to_give(row: Setting) -> dict[str, Any]:
     multiple=True,
     required=True,
     metavar="HOST:PORT,...",
-    help="The peers of a shard group; once for each group. They are numbered from 1 in this order.",
+    help="A shard group's addresses. Repeat for each group; groups are numbered from 1.",
 )
 @setting_options(lambda row: row.init)
 @click.option("--tls", is_flag=True, help="Also encrypt connections within one machine.")
@@ -196,29 +203,29 @@ def _peer_options(command: Command) -> Command:
 @click.option(
     "--new",
     is_flag=True,
-    help="Make the data directory of a new peer first. Not for a peer whose disk was lost: see `shardkv peer replace`.",
+    help="Bootstrap a new peer's data directory. After a disk loss, do not use this: see `shardkv peer replace`.",
 )
 @click.option(
     "--failpoints",
     is_flag=False,
     flag_value="",
     metavar="[SPEC,...]",
-    help="Let it be killed or stopped at named places (`shardkv failpoints`). Only on loopback, for tests.",
+    help="Enable fault injection at named points (`shardkv failpoints`). Only on loopback, for tests.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Events as JSON, an object per line.")
 @_peer_options
 def serve(file: Path | None, new: bool, failpoints: str | None, as_json: bool, **options: str | bool | None) -> None:
-    """Run the peer of the settings file FILE until SIGTERM or Ctrl-C. Then it hands over leadership and ends.
+    """Run a peer from the settings file FILE. On SIGTERM or Ctrl-C it transfers leadership and exits.
 
-    Without FILE, the options from --cluster on say who the peer is. Each has a variable: SHARDKV_SECRET_FILE for
-    --secret-file, and so on. The command is the same at every start: if the directory is empty, the peer waits, founds its
-    group (--found), heals (--heal), or joins its group after `shardkv peer add`.
+    Without FILE, configure the peer with --cluster and the options after it, or with environment variables:
+    SHARDKV_SECRET_FILE for --secret-file, and so on. The same command then works at every start. With an empty data
+    directory the peer bootstraps its group (--found), replaces its lost disk (--heal), or waits for `shardkv peer add`.
 
     \b
     Example: shardkv serve server-1-0.toml
 
     JSON keys: event (imported, recovered, listening, leader, follower, trouble, error, removed, stopped), time
-    (unix ms), monotonic, name, and those of the event. Exit codes: 0 ended as asked, 2 wrong call or file, 3 the data
+    (unix ms), monotonic, name, and those of the event. Exit codes: 0 clean shutdown, 2 bad options or file, 3 the data
     cannot be used, 4 the address cannot be listened on.
     """
     from shardkv.tools.serve import serve as serve_peer

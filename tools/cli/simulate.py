@@ -27,15 +27,15 @@ _CODES = {"violation": VIOLATION, "no convergence": NO_CONVERGENCE, "crash": CRA
 
 
 @click.command()
-@click.option("--seed", type=click.IntRange(0), help="Play only this seed.")
-@click.option("--seeds", type=click.IntRange(1), help="How many seeds to play.  [default: 20]")
+@click.option("--seed", type=click.IntRange(0), help="Run only this seed, to reproduce a failure.")
+@click.option("--seeds", type=click.IntRange(1), help="Number of seeds to run.  [default: 20]")
 @click.option("--first", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
-@click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Play new seeds for this time.")
-@click.option("--jobs", type=click.IntRange(1), help="Processes at once.  [default: one per core]")
+@click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Run new seeds for this long.")
+@click.option("--jobs", type=click.IntRange(1), help="Parallel processes.  [default: one per core]")
 @click.option(
     "--executor",
     metavar="MODULE:NAME",
-    help="Play the seeds elsewhere: a function that returns a concurrent.futures.Executor, for example of Dask.",
+    help="Run the seeds elsewhere: a function that returns a concurrent.futures.Executor, for example of Dask.",
 )
 @click.option("--no-invariants", is_flag=True, help="Check only what the clients saw, not the state of the peers.")
 @click.option("--events", is_flag=True, help="With --seed: print what happens, one line per event.")
@@ -57,12 +57,12 @@ def simulate(
     marks: bool,
     as_json: bool,
 ) -> None:
-    """Play whole clusters with faults in virtual time, each from a seed, and check that no rule is broken.
+    """Run deterministic simulations of whole clusters with faults, one per seed, and check their invariants.
 
     \b
     Example: shardkv simulate --seeds 100
-    Exit codes: 0 all passed, 1 a rule was broken, 5 a cluster did not recover after the faults, 6 the code crashed,
-    7 a seed gave another result in another process.
+    Exit codes: 0 all passed, 1 an invariant was violated, 5 a cluster did not recover after the faults, 6 the code crashed,
+    7 a seed gave a different result in another process.
     --json: one object per seed (seed verdict check text shape virtual_s cpu_s operations steps trace marks), then one
     with the totals.
     """
@@ -143,7 +143,7 @@ def _sums(report: Report, marks: bool, as_json: bool) -> None:
     click.echo(
         f"{report.seeds} seeds, {report.passed} passed: {report.virtual_s / 3600:.2f} virtual hours, "
         f"{report.operations} operations, {report.steps} checked steps, {report.cpu_s:.0f} CPU s; "
-        f"{report.compared} played twice, {len(report.differing)} differ"
+        f"{report.compared} run twice, {len(report.differing)} differ"
     )
     if marks:
         for name in sorted(report.marks):

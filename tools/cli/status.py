@@ -30,16 +30,18 @@ SHARDS_SHOWN = 12
 
 
 @click.command()
-@click.option("--connect", metavar="HOST:PORT,...", help="Some of the cluster's peers, instead of --dir.")
+@click.option("--connect", metavar="HOST:PORT,...", help="Addresses of one or more peers, instead of --dir.")
 @dir_option
 @json_option
 def status(connect: str | None, folder: Path, as_json: bool) -> None:
-    """Show the state and version of every peer, who leads each group, and how many more failures it survives.
+    """Show the state and version of every peer, each group's leader, and how many more failures the group survives.
 
-    Exit code 1 if a client cannot read a shard, if a restore, rebuild or recovery waits for you, if a group cannot serve or
-    answers though it was given up, or if a peer is not doing its part: for example, it is dead, empty, cut off, behind or
-    diverged. It names the commands that come next. It waits 3 seconds for an election, a move or a lag to end, and longer if
-    `election_timeout_ms` is set. It warns 30 days before a certificate expires.
+    Exit code 1 if a shard is unreadable, a restore, rebuild or recovery is unfinished, a group is unavailable or is
+    running after being declared lost, or a peer has a problem such as being dead, empty, partitioned, lagging or
+    diverged.
+
+    The command prints the next steps to take. It waits 3 seconds for an election, a move or replication lag to end, and
+    longer if `election_timeout_ms` is set. It warns 30 days before a certificate expires.
 
     \b
     Example: shardkv status
@@ -136,7 +138,7 @@ def _shard_texts(health: Health) -> Iterator[str]:
     """Which shards are not served, and why."""
     routing = health.routing
     if routing is None:
-        yield "shards: not checked, the controllers do not tell the configuration. There may be more groups"
+        yield "shards: not checked, the controllers did not return the configuration. There may be more groups"
         return
     if not health.unserved:
         new = "none yet, no group has joined: see `shardkv ctrl join --help`"
@@ -150,7 +152,7 @@ def _shard_texts(health: Health) -> Iterator[str]:
         elif routing.current.num == 0 and routing.next is None:
             why = f"group {gid} has them, but the controllers have no configuration"
         elif gid in health.groups and health.groups[gid].leader is None:
-            why = f"group {gid} {'has refused the question' if gid in refused else 'cannot serve'}"
+            why = f"group {gid} {'has refused the request' if gid in refused else 'cannot serve'}"
         elif routing.owner(shard, ahead=False) != (target := routing.owner(shard, ahead=True)):
             why = f"they are moving to group {target}: see `shardkv ctrl status`"
         else:
@@ -174,7 +176,7 @@ def _level_text(rows: list[PeerRow]) -> str:
     if others := [f"group {gid} at {level}" for gid, level in sorted(levels.items()) if level != levels[0]]:
         return f"{text}, but {', '.join(others)}: `shardkv upgrade` raises the groups that have joined, and a join the others"
     offered = min(row["level_max"] if "role" in row else 0 for row in rows if row["state"] != "removed")
-    return f"{text}; all peers offer {offered}: see `shardkv upgrade --help`" if offered > levels[0] else text
+    return f"{text}; all peers support {offered}: see `shardkv upgrade --help`" if offered > levels[0] else text
 
 
 def _warnings(row: PeerRow) -> Iterator[str]:

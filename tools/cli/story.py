@@ -15,9 +15,9 @@ from shardkv.tools.common.failure import fail
 @click.argument("folder", required=False, type=click.Path(path_type=Path), metavar="DIR")
 @json_option
 def story(name: str | None, folder: Path | None, as_json: bool) -> None:
-    """Create an accident and write the directories of its peers to DIR, to learn `shardkv inspect` with.
+    """Generate an example incident, and write its peers' directories to DIR to explore with `shardkv inspect`.
 
-    Without arguments, list the accidents. The same accident always creates the same records.
+    Without arguments, list the incidents. Each is deterministic: it always produces the same records.
 
     \b
     Example: shardkv story lost-vote lost-vote && shardkv inspect lost-vote
@@ -34,7 +34,7 @@ def story(name: str | None, folder: Path | None, as_json: bool) -> None:
     if name not in STORIES:
         fail(f"there is no story {name!r}: {', '.join(STORIES)}", 2)
     if folder is None:
-        fail("name a directory for the accident; it must not exist", 2)
+        fail("name a directory for the incident; it must not exist", 2)
     if folder.exists():
         fail(f"{folder} exists already: name a new directory", 2)
     with one_line_errors():

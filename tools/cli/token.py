@@ -23,10 +23,10 @@ CONTROLLERS_S = 10.0
 
 @click.group(cls=Group)
 def token() -> None:
-    """Manage the tokens of programs and people that use the cluster.
+    """Manage authentication tokens.
 
-    The operator's token is in the file admin.token in the cluster's directory, where all commands find it. Give everybody
-    else a token of their own, with the least role that is enough. They put it into the variable SHARDKV_TOKEN.
+    Commands use the admin token in the cluster directory's admin.token by default. Give each program or person a
+    separate token with the least privilege needed, to be set as SHARDKV_TOKEN.
 
     \b
     Example: shardkv token add shop --role write
@@ -35,7 +35,7 @@ def token() -> None:
 
 @token.command()
 @click.argument("name")
-@click.option("--role", type=click.Choice(ROLES), default="write", show_default=True, help="What it allows.")
+@click.option("--role", type=click.Choice(ROLES), default="write", show_default=True, help="The token's permissions.")
 @client_options
 def add(name: str, role: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
     """Create a token and print it. It is shown only once.
@@ -62,9 +62,7 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
     try:
         put_out({"name": name, "role": role, "token": made.text}) if as_json else click.echo(made.text)
     except OutputLost as error:
-        fail(
-            f"the token {name} was made, but {error}: withdraw it with `shardkv token remove`, and add it again", MAYBE
-        )
+        fail(f"the token {name} was made, but {error}: revoke it with `shardkv token remove`, and add it again", MAYBE)
     if others_may_read_output():
         warn("other users may read the file that now has the token: run `chmod 600` on it")
 
@@ -72,7 +70,7 @@ def add(name: str, role: str, folder: Path, connect: str | None, deadline: float
 @token.command(name="list")
 @client_options
 def list_(folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
-    """List the tokens by name. The operator's is not among them.
+    """List the tokens by name. The token in admin.token is not listed.
 
     \b
     Example: shardkv token list
@@ -90,7 +88,7 @@ def list_(folder: Path, connect: str | None, deadline: float | None, as_json: bo
 @click.argument("name")
 @client_options
 def remove(name: str, folder: Path, connect: str | None, deadline: float | None, as_json: bool) -> None:
-    """Withdraw a token. Within 5 seconds it stops working, and its connections are closed.
+    """Revoke a token. Within 5 seconds it stops working, and its connections are closed.
 
     \b
     Example: shardkv token remove shop

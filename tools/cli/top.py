@@ -152,7 +152,7 @@ STATES = {"running": "", "paused": "yellow", "silent": "bold red", "dead": "bold
 @click.command()
 @click.option("--every", default=1.0, show_default=True, type=click.FloatRange(0.1, 3600), metavar="SECONDS")
 @click.option(
-    "--count", type=click.IntRange(1), help="End after this many frames.  [default: until Ctrl-C; 1 in a pipe]"
+    "--count", type=click.IntRange(1), help="Exit after this many frames.  [default: until Ctrl-C; 1 in a pipe]"
 )
 @dir_option
 @json_option

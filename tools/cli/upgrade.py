@@ -11,24 +11,24 @@ from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, Failure, fail
 
 
 @click.command()
-@click.option("--connect", metavar="HOST:PORT,...", help="Some of the cluster's peers, instead of --dir.")
+@click.option("--connect", metavar="HOST:PORT,...", help="Addresses of one or more peers, instead of --dir.")
 @dir_option
 @click.option(
     "--accept-loss",
     is_flag=True,
-    help="Migrate data of the first release even if so many directories are missing or damaged that writes may be lost.",
+    help="Migrate data of the first release even if so many directories are missing or corrupt that writes may be lost.",
 )
 @json_option
 def upgrade(connect: str | None, folder: Path, accept_loss: bool, as_json: bool) -> None:
-    """Bring a cluster of an earlier release up to date. It can be interrupted and run again.
+    """Upgrade a cluster from an earlier release. Safe to interrupt and rerun.
 
-    First restart the peers with the new version, one after another. Then this command raises the level of the running
-    cluster, if every peer offers it. From then on no peer can go back to the old version.
+    First do a rolling restart with the new version. This command then raises the running cluster's feature level, if
+    every peer supports it. After that you cannot downgrade.
 
-    A cluster of the first release must be stopped instead: its data is migrated. --dir must have the directories and
-    settings of all its peers. The original stays in DIR/before-upgrade.
+    A cluster of the first release is migrated offline instead. Stop it, and put the directories and settings of all its
+    peers in --dir. The original stays in DIR/before-upgrade.
 
-    Exit code 1 if a peer does not answer or still has the old version, or if the upgrade is not finished.
+    Exit code 1 if a peer is unreachable or still runs the old version, or if the upgrade is not finished.
 
     \b
     Example: shardkv upgrade --dir shardkv-data

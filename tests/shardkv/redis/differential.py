@@ -240,7 +240,7 @@ class Pair:
     def _listed(between: list[str], queued: list[list[str]], ours: Any, theirs: Any) -> str:
         if type(theirs[1]) is list:
             failed = [reply for words, reply in zip(queued, theirs[1], strict=True) if words[0].upper() in COUNTERS]
-            return "if one command is impossible" if ours[1] in IMPOSSIBLE and ours in failed else ""
+            return "aborts the whole transaction" if ours[1] in IMPOSSIBLE and ours in failed else ""
         name, *words = map(str.upper, between)
         already_over = name == "SET" and {"EXAT", "PXAT"} & {*words} and {"1", "1000"} & {*words[3:]}
         not_aborted = theirs[0] != "-" and (type(ours[1]) is list or ours[1] in IMPOSSIBLE)

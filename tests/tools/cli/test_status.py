@@ -296,7 +296,7 @@ def test_the_level_is_told_and_what_is_left_of_an_upgrade(status):
         return status(peers).text.partition("level: ")[2].partition(" controllers:")[0]
 
     assert text((1, 2), (1, 1)) == "1"
-    assert text((1, 2), (1, 2)) == "1; all peers offer 2: see `shardkv upgrade --help`"
+    assert text((1, 2), (1, 2)) == "1; all peers support 2: see `shardkv upgrade --help`"
     assert text((2, 2), (1, 2)).startswith("2, but group 1 at 1")
     assert text((2, 2), (2, 2)) == "2"
 

@@ -143,17 +143,21 @@ class Setting:
 
 _CLUSTER = Setting("cluster", _hex(CLUSTER_ID_BYTES), serve="The cluster's id: 32 hex digits.")
 _SHARDS = Setting(
-    "shards", integer(1, MAX_SHARDS), usual=12, up="Shards of a new cluster.", init="It never changes later."
+    "shards",
+    integer(1, MAX_SHARDS),
+    usual=12,
+    up="Shards of a new cluster.",
+    init="Number of shards. Only a restore changes it.",
 )
 _GID = Setting("gid", integer(0, MAX_GID), serve="The peer's group; 0 for the controllers.")
-_DATA = Setting("data", _DIRECTORY, field="directory", serve="Its directory. It writes nowhere else.")
+_DATA = Setting("data", _DIRECTORY, field="directory", serve="Data directory. The peer writes nowhere else.")
 _LISTEN = Setting("listen", _ADDRESS, None, serve="The address to listen on.  [default: its own in --peers]")
 _CONTROLLERS = Setting("controllers", _ADDRESSES, serve="The addresses of the controllers, with commas.")
-_METRICS = Setting("metrics", _ADDRESS, None, serve="The address at which it answers monitors and probes.")
+_METRICS = Setting("metrics", _ADDRESS, None, serve="HTTP address for metrics and health probes.")
 _TLS = (
-    Setting("cert", _FILE, None, follows=True, old_key="certificate", serve="The file with its certificate."),
-    Setting("key", _FILE, None, follows=True, serve="The file with the certificate's key."),
-    Setting("ca", _FILE, None, follows=True, serve="The file with the authority of all peers."),
+    Setting("cert", _FILE, None, follows=True, old_key="certificate", serve="TLS certificate file."),
+    Setting("key", _FILE, None, follows=True, serve="TLS private key file."),
+    Setting("ca", _FILE, None, follows=True, serve="CA certificate file, to verify other peers."),
 )
 _STORE_HELP = "The configuration is kept by a Raft group (kvraft), or by one server (kvsrv)."
 _STORE = Setting(
@@ -183,16 +187,16 @@ TUNING = (
         integer(ELECTION_MS, ELECTION_MOST_MS),
         ELECTION_MS,
         follows=True,
-        up="The shortest election time-out of a new cluster.",
-        init="The shortest election time-out. Raise it for links between regions.",
+        up="Minimum election timeout of a new cluster.",
+        init="Minimum election timeout. Raise it for links between regions.",
     ),
     Setting(
         "heartbeat_ms",
         integer(HEARTBEAT_MS, HEARTBEAT_MOST_MS),
         HEARTBEAT_MS,
         follows=True,
-        up="The time between heartbeats in a new cluster; at most a third of the election time-out.",
-        init="The time between heartbeats; at most a third of the election time-out.",
+        up="The time between heartbeats in a new cluster; at most a third of the election timeout.",
+        init="The time between heartbeats; at most a third of the election timeout.",
     ),
     Setting(
         "past_bytes",
@@ -246,7 +250,7 @@ KEYS = {
     File.OPTIONS: (
         _CLUSTER,
         _GID,
-        Setting("peer", integer(0, MAX_PEER), None, serve="Its number.  [default: the end of the host's name, -N]"),
+        Setting("peer", integer(0, MAX_PEER), None, serve="Peer number.  [default: from the host name's suffix -N]"),
         Setting(
             "peers",
             _ADDRESSES,
@@ -254,8 +258,8 @@ KEYS = {
         ),
         _CONTROLLERS,
         _DATA,
-        Setting("secret_file", _FILE, serve="The file with the cluster's secret; while that changes, with two."),
-        Setting("admin_file", _FILE, serve="The file with the operator's token."),
+        Setting("secret_file", _FILE, serve="File with the cluster secret, or two during a rotation."),
+        Setting("admin_file", _FILE, serve="File with the admin token."),
         *_TLS,
         _LISTEN,
         _METRICS,
@@ -263,15 +267,15 @@ KEYS = {
             "found",
             _choice(FOUNDS),
             "",
-            serve="An empty peer may found its group. With `cluster`, a shard group also makes the first configuration. "
+            serve="Bootstrap the group if it is new. With `cluster`, a shard group also makes the first configuration. "
             "Remove it after the first start.",
         ),
-        Setting("heal", BOOLEAN, False, serve="An empty peer asks its group to replace its lost disk."),
+        Setting("heal", BOOLEAN, False, serve="If the data directory is empty, rejoin the group and catch up."),
         Setting(
             "incarnations",
             INCARNATIONS,
             (),
-            serve="Those of --peers, with commas, if `init` or `ctrl renew` has chosen them for the group.",
+            serve="Comma-separated disk incarnations of --peers, if `init` or `ctrl renew` chose them.",
         ),
         replace(_SHARDS, default=_SHARDS.usual, serve="The cluster's number of shards.  [default: 12]"),
         *(replace(row, serve="As in a settings file.") for row in TUNING),
