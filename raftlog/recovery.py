@@ -54,6 +54,7 @@ from shardkv.raftlog.storage import (
     read_applied,
     read_base,
     read_boot,
+    read_clock,
     read_entries,
     read_hard,
     read_intent,
@@ -95,6 +96,7 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
             raise CorruptLog(f"log/ cannot be repaired: {error}") from error
     with log.read() as txn:
         clean = _ended_well(txn)
+        alive = [] if clean else _last_sign_of_life(txn, initial, time_ms)
     boot = initial.boot + 1
     last = initial.entries[-1].id if initial.entries else initial.base
     hard = replace(initial.hard, log_end=last, highest=max(initial.hard.highest, last))
@@ -105,10 +107,22 @@ def recover(log: Engine, state: Engine, time_ms: int) -> InitialState:
         carry_clock(wtxn, boot)
         write_hard(wtxn, hard)
         told = [JournalRecord(time_ms, boot, f"repaired: {note:.200}", hard.term, None) for note in notes]
-        write_journal(wtxn, [JournalRecord(time_ms, boot, "start", hard.term, None), *told])
+        write_journal(wtxn, [*alive, JournalRecord(time_ms, boot, "start", hard.term, None), *told])
         START.commit.reach()
     START.done.reach()
     return replace(initial, hard=hard, boot=boot, clean=clean, repaired=tuple(notes))
+
+
+def _last_sign_of_life(log: ReadTxn, initial: InitialState, now_ms: int) -> list[JournalRecord]:
+    """A journal line that dates a crash by the last entry, on this peer's wall clock. Once the peer has caught up, its log no
+    longer shows where it ended."""
+    entry_ms = next((entry.time_ms for entry in reversed(initial.entries) if entry.time_ms), 0)
+    with suppress(CorruptRecord):
+        if entry_ms and (clock := read_clock(log, initial.boot)) and (line := log.last("journal", index_key(1))):
+            last, wall_ms = journal_record(*line), min(entry_ms + clock.wall_ms - clock.time_ms, now_ms)
+            if wall_ms > last.time_ms:
+                return [JournalRecord(wall_ms, initial.boot, "alive", initial.hard.term, None)]
+    return []
 
 
 def _stored_state(state: Engine) -> tuple[LogId, Membership]:

@@ -204,9 +204,12 @@ class Disks:
     directory: Path
     """What was opened."""
     peers: Mapping[str, Peer] = field(hash=False)
-    """The peers that can be read, by name."""
+    """The peers that can be read, by name. If directories on several machines have one name, all but the last are under their
+    relative paths."""
     unreadable: Mapping[str, str] = field(hash=False)
     """The others, also those whose directory is missing: the reason by name."""
+    set_aside: tuple[Path, ...] = ()
+    """Directories of peers in it that are not in `peers`, such as the old disks of removed ones. `open` reads each."""
 
     def configurations(self) -> tuple[ShardConfig, ...]:
         """The configurations that have been in force, oldest first, as the controllers' disks show them. Raises
@@ -253,16 +256,19 @@ def open(directory: str | os.PathLike[str]) -> Disks:
     peers of several clusters. Peers that are damaged or missing are no error: they are in `Disks.unreadable`."""
     path = Path(directory).absolute()
     scope = scope_of([path])
-    peers, unreadable, heads = {}, {lost.name: f"{lost} is missing or empty" for lost in scope.lost}, []
+    found = [*scope.lost, *scope.places]
+    last = {place.name: place for place in found}
+    keys = {place: place.name if last[place.name] == place else str(place.relative_to(path)) for place in found}
+    peers, unreadable, heads = {}, {keys[lost]: f"{lost} is missing or empty" for lost in scope.lost}, []
     for place in scope.places:
         try:
             heads.append(head := heading_of(place))
         except Unreadable as error:
             if place == path and not any((path / part).is_dir() for part in ("log", "state")):
                 raise DiskError(error.message) from None
-            unreadable[place.name] = error.message
+            unreadable[keys[place]] = error.message
             continue
-        peers[place.name] = _peer(place, head)
+        peers[keys[place]] = _peer(place, head)
     with _disk_errors():
         one_cluster(heads, 0)
-    return Disks(path, MappingProxyType(peers), MappingProxyType(unreadable))
+    return Disks(path, MappingProxyType(peers), MappingProxyType(unreadable), (*scope.aside, *scope.beside))

@@ -117,6 +117,8 @@ class Facts:
     """The databases whose last commit has failed."""
     revokes: bool = False
     """Whether an entry of its log deletes a shard that was served, after `--accept-loss`."""
+    disk_ids: Mapping[int, int] = field(default_factory=dict)
+    """Of a forming peer: the ids of the members' disks that it knows. Empty in the answer of an older peer."""
 
     def has_removed(self, peer: int) -> bool:
         """Whether the removal of this peer is committed here."""

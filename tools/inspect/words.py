@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from codecs import utf_8_decode
 from collections.abc import Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any
@@ -99,14 +100,37 @@ def named(noun: str, numbers: Iterable[int]) -> str:
 
 
 _BARE = re.compile(r"[\w@%+:./{}#-]+")
+_ESCAPES = str.maketrans({"\n": "\\n", "\r": "\\r", "\t": "\\t", "\\": "\\\\", "'": "\\'"})
 
 
 def quoted(data: bytes, longest: int = 64) -> str:
     """As `shown`, for a key or a value among other words: in a shell's quotes unless it is a single word. Text that
-    looks like binary data in hex is in quotes too."""
+    looks like binary data in hex is in quotes too, and text with line breaks or tabs is escaped, as in $'...'."""
     text = shown(data, longest)
+    if text.startswith("0x") and (lines := _text_with_breaks(data, longest)):
+        return "$'" + lines.translate(_ESCAPES) + "'"
     bare = _BARE.fullmatch(text) and not (data.startswith(b"0x") and key_meant(data) != data)
     return text if bare else "'" + text.replace("'", "'\\''") + "'"
+
+
+def _text_with_breaks(data: bytes, longest: int) -> str:
+    """As `shown`, if only line breaks and tabs keep it from being text. Otherwise ""."""
+    with suppress(UnicodeDecodeError):
+        text, _ = utf_8_decode(data[:longest], "strict", len(data) <= longest)
+        if not text.isprintable() and text.translate(_ESCAPES).isprintable():
+            return text if len(data) <= longest else f"{text}... ({len(data)} bytes)"
+    return ""
+
+
+def multiline(data: bytes, longest: int) -> str:
+    """As `shown`, for a place that can display line breaks and tabs."""
+    text = shown(data, longest)
+    return (text.startswith("0x") and _text_with_breaks(data, longest)) or text
+
+
+def legible(text: str, size: int) -> str:
+    """What `shown` has made of a whole value of `size` bytes, for people: text with line breaks is `quoted`, not in hex."""
+    return quoted(bytes.fromhex(text[2:]), size) if text.startswith("0x") and len(text) == 2 + 2 * size else text
 
 
 def key_meant(typed: bytes) -> bytes:

@@ -80,7 +80,7 @@ def survivor(stack: ExitStack, gid: int, peer: int, view: View, wall_ms: Callabl
         if record.state in (State.SERVING, State.FROZEN)
     }
     name, (term, index) = peer_name(gid, peer), player.at
-    when = "" if clock is None else f", whose last sign of life is from {utc_text(clock.wall_ms)}"
+    when = f", whose last entry is from {utc_text(time_ms)}" if time_ms else ""
     return Source(
         f"{name} up to entry {term}:{index}",
         f"writes that never reached {name}{when}",

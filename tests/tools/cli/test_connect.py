@@ -76,8 +76,9 @@ def test_every_command_finds_the_whole_cluster_through_one_peer(folder: Path, pe
     for name in ("server-0-0", "server-0-1"):
         assert call("peer", "kill", name, "--dir", folder).exit_code == 0
     until(lambda: call("ctrl", "query", "--dir", folder, "--deadline", "1").exit_code)
-    why, _, living = run("inspect verify", code=3).partition("without --connect: ")
-    assert "found no leader" in why and set(living.split()) == {run.address, addresses["server-0-2"]}
+    said = run("inspect verify", code=3)
+    assert "found no leader" in said and "whole groups may be missing" in said
+    assert all(f"{living}: fine by itself" in said for living in (run.address, addresses["server-0-2"]))
     assert run.ran == set(with_connect(cli)), "each command with --connect needs a line in this test"
 
 

@@ -298,4 +298,7 @@ def test_after_a_renewal_status_offers_to_start_the_controllers_until_they_are_r
         after = shardkv("status", desk, 1)
         assert f"$ shardkv serve {desk}/server-0-0.toml --new" in after and "$ shardkv ctrl renew" not in after
         assert f"--incarnations {read_settings(desk / 'server-0-0.toml').incarnation}`" in after
+        verdict = ("inspect", desk)
+        assert f"`shardkv serve {desk}/server-0-0.toml --new`" in call(*verdict).output
         note_repair(desk, ())
+        assert "shardkv serve" not in call(*verdict).output

@@ -133,10 +133,16 @@ def test_no_text_on_a_disk_commands_the_terminal(tmp_path: Path) -> None:
 
 def test_a_line_fits_a_terminal_and_keeps_its_outcome() -> None:
     line = fitted(f"     7    2 08:00:00.323 put k = {'漢' * 60}\t-> done, version 1  shard 2  [27077d#1]", 90)
-    assert cell_len(line) == 90 and line.endswith("...  -> done, version 1  [27077d#1]")
-    assert fitted("x" * 70 + "\t-> refused: no such key  [27077d#1]", 80).endswith("...  -> refused: no such key")
+    words, outcome = line.split("\n")
+    assert (
+        cell_len(words) == 90 and words.endswith("...") and outcome == " " * words.index("put") + "-> done, version 1"
+    )
+    assert fitted("x" * 70 + "\t-> refused: no such key  [27077d#1]", 80) == "x" * 70 + "\n  -> refused: no such key"
+    assert fitted("x" * 70 + "\tby the operator  shard 2  [27077d#1]", 80) == "x" * 70
     assert fitted("x" * 70 + "\t-> done  by token shop", 80, fold=True).endswith("  -> done  by token shop")
-    assert fitted("short\t[1#1]", 80) == "short  [1#1]" and len(fitted("x" * 99 + "\t" + "y" * 99, 60)) == 60
+    assert fitted("short\t[1#1]", 80) == "short  [1#1]"
+    for long in ("x" * 99 + "\t" + "y" * 99, "-- " + "y" * 99):
+        assert max(map(len, fitted(long, 60).split("\n"))) == 60 and fitted(long, 60).count("y") == 99
 
 
 def test_what_the_log_shows_is_taken_as_a_filter(peer: Path) -> None:

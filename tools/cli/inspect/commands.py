@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from difflib import get_close_matches
 from functools import wraps
@@ -148,14 +148,20 @@ def paths(command: Callable[..., None]) -> Callable[..., None]:
     def with_paths(directories: tuple[Path, ...], connect: str | None, **rest: Any) -> None:
         if not directories and connect is None:
             raise click.UsageError("Missing argument 'DIR...': directories or addresses of peers, or --connect")
-        running = [] if connect is None else with_cluster(known_peers(None, connect), _addresses)
-        command(directories=[*directories, *running], **rest)
+        running, complete = ([], True) if connect is None else with_cluster(known_peers(None, connect), _addresses)
+        try:
+            command(directories=[*directories, *running], **rest)
+        except SystemExit as end:
+            if end.code or complete:
+                raise
+        if not complete:
+            sys.exit(UNREACHABLE)
 
     return with_paths
 
 
 def places(command: Callable[..., None]) -> Callable[..., None]:
-    """As `paths`, but the directory of a cluster becomes those of its peers. Lost ones are named on standard error."""
+    """As `paths`, but the directory of a cluster becomes those of its peers. What is left out is named on stderr."""
 
     @paths
     @wraps(command)
@@ -165,12 +171,19 @@ def places(command: Callable[..., None]) -> Callable[..., None]:
     return with_places
 
 
-def peer_places(given: list[Path]) -> list[Path]:
-    """See `places`."""
+def peer_places(given: list[Path], *, reads_old: bool = False) -> list[Path]:
+    """See `places`. `reads_old`: the caller reads the disks of removed and replaced peers itself."""
     scope = scope_of(given)
     for path in scope.lost:
         warn(f"{path} is missing or empty: this answer is without it")
+    warn_of_unread([*(() if reads_old else scope.aside), *scope.beside])
     return list(scope.places or given)
+
+
+def warn_of_unread(unread: Sequence[Path]) -> None:
+    """Name the directories below the given ones that an answer leaves out."""
+    if unread:
+        warn(f"not read, unless you name them: {', '.join(map(str, unread))}")
 
 
 def write_page(file: Path, html: str) -> None:
@@ -201,13 +214,11 @@ def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
         yield lambda done, total: progress.update(task, completed=done, total=total)
 
 
-async def _addresses(cluster: RunningCluster) -> list[Path]:
-    """The peers that --connect means. Without the controllers whole groups could be missing, so the command ends."""
+async def _addresses(cluster: RunningCluster) -> tuple[list[Path], bool]:
+    """The peers that --connect means, and whether the controllers have confirmed that no group is missing."""
     try:
-        rows = await cluster.serving_peers(with_seeds=True)
+        rows, complete = await cluster.serving_peers(with_seeds=True), True
     except Unavailable as error:
-        found = " ".join(row["address"] for row in await cluster.peers() if "role" in row)
-        fail(
-            f"{error}. To read only the peers that answer, give their addresses without --connect: {found}", UNREACHABLE
-        )
-    return [Path(row["address"]) for row in rows if row["address"]]
+        rows, complete = await cluster.peers(), False
+        warn(f"{error}. Reading the peers that can be found without the controllers: whole groups may be missing")
+    return [Path(row["address"]) for row in rows if row["address"]], complete

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
@@ -15,10 +16,13 @@ from shardkv.tools.cli.common import json_option, put_out
 from shardkv.tools.cli.inspect.commands import paths, peer_places, places, progress_bar, show, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.reader import ask, read_each
-from shardkv.tools.inspect.ask.traces import PeerTrace, one_cluster, read_traces
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.traces import PeerTrace, old_traces, one_cluster, read_traces
 from shardkv.tools.inspect.judge.diff import DiffSummary, LogCopy, MergedRange, Range, SketchRow, compare
 from shardkv.tools.inspect.judge.timeline import Configuration, ShardMove, configurations, events
 from shardkv.tools.inspect.judge.verdict import compare_group, judge
+from shardkv.tools.inspect.show.timeline_text import timeline_lines
+from shardkv.tools.inspect.show.verdict_text import headline
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row, clock, has_no_log, named, ranges, safe, span
 from shardkv.tools.legacy.names import with_old_keys
@@ -265,17 +269,23 @@ def timeline(directories: list[Path], html_file: Path | None, as_json: bool) -> 
     Example: shardkv inspect timeline shardkv-data --html timeline.html
     --json: one object per event: time_ms peer gid kind term text other index until_ms boot; the last four if known.
     """
-    traces, worst = _traces(peer_places(directories))
+    traces, worst = _traces(peer_places(directories, reads_old=True))
     found = events(traces)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
     if html_file is not None:
         from shardkv.tools.inspect.show.verdict_page import verdict_page
 
         with progress_bar("checking, then the page") as progress:
-            write_page(html_file, verdict_page(judge(directories, progress), traces, found, progress).html())
-        click.echo(f"{html_file}: {len(traces)} peers, {len(found)} events", err=as_json)
+            verdict = judge(directories, progress)
+            write_page(html_file, verdict_page(verdict, traces, found, progress).html())
+        click.echo(safe(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"), err=as_json)
     if as_json or html_file is None:
-        show((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
+        if old := old_traces(scope_of(directories).aside, traces):
+            found = events(traces, old)
+        if sys.stdout.isatty() and not as_json:
+            click.echo("\n".join(timeline_lines(found, shutil.get_terminal_size().columns)))
+        else:
+            show((with_old_keys("timeline", event.as_json()) for event in found), as_json, _event_line)
     sys.exit(worst)
 
 

@@ -212,7 +212,8 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     wanted, scope = _conditions(rest) | {"salt": os.urandom(16).hex() if redact else None}, scope_of([directory])
     counts: Counter[str] = Counter()
     if scope.folders:
-        worst = _cluster_log([*peer_places([directory]), *scope.aside], gid, "count" if count else form, wanted, counts)
+        found = [*peer_places([directory], reads_old=True), *scope.aside]
+        worst = _cluster_log(found, gid, "count" if count else form, wanted, counts)
     elif gid is not None:
         raise click.UsageError("--group needs the directory of a cluster")
     else:
@@ -224,7 +225,9 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     elif not counts and not worst:
         warn("the log has no such entry")
     if (kind := wanted["kind"]) in _IN_TRANSACTIONS and form == "table" and not count:
-        click.echo(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
+        click.echo(
+            Screen().text(f"-- a {kind} in a transaction is of the kind transact, as is {_IN_TRANSACTIONS[kind]}")
+        )
     sys.exit(worst)
 
 
@@ -275,7 +278,7 @@ def _cluster_log(found: list[Path], gid: int | None, form: str, wanted: Row, cou
 
     _write(lines(), form)
     for limit in whole.limits:
-        click.echo(safe(f"-- {limit}"), err=form != "table")
+        click.echo(screen.text(safe(f"-- {limit}")), err=form != "table")
     return whole.worst
 
 
@@ -292,16 +295,18 @@ def _table(blocks: Iterable[Row], peer: AtHand, screen: Screen) -> Iterator[str]
     for block in blocks:
         if block["text"] and not begun:
             begun = True
-            yield "\n".join(block.get("heading", ()))
+            yield screen.text("\n".join(block.get("heading", ())))
         last = block.get("shown", 0) or last
         yield screen.text(block["text"])
     if not begun and peer.head is not None and (base := peer.head.base.index):
         yield f"-- entries up to {base} may be compacted"
     if peer.head is not None and last > peer.stored_commit and last > peer.committed:
         if peer.rest_is_lost:
-            yield f"-- the entries after {peer.committed} were never committed: the group has gone on without them"
+            yield screen.text(
+                f"-- the entries after {peer.committed} were never committed: the group has gone on without them"
+            )
         else:
-            yield f"-- the disks at hand do not show that the entries after {peer.committed} are committed"
+            yield screen.text(f"-- the disks at hand do not show that the entries after {peer.committed} are committed")
 
 
 def _write(blocks: Iterable[str], form: str) -> None:

@@ -13,15 +13,16 @@ import click
 
 from shardkv.config import MAX_SHARDS
 from shardkv.tools.cli.common import json_option
-from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show
+from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show, warn_of_unread
 from shardkv.tools.cli.legacy import RenamedOption
 from shardkv.tools.common.failure import NEGATIVE, warn
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.judge.key_history import key_history
+from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.judge.key_history import key_history, what_concerns_the_key
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
-from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, safe
+from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
 from shardkv.tools.legacy.names import with_old_keys
 
 SHORT = 64
@@ -142,7 +143,7 @@ def _expiry(row: Row) -> str:
 
 def key_text(row: Row) -> str:
     """A key, and its complete value on the next line if it is there."""
-    value = row["value"] if isinstance(row["value"], str) else json.dumps(row["value"])
+    value = legible(row["value"], row["bytes"]) if isinstance(row["value"], str) else json.dumps(row["value"])
     return f"{key_line(row)}\n{value}" if row["found"] else key_line(row)
 
 
@@ -184,7 +185,8 @@ def row_line(row: Row, complete: bool) -> str:
     if "shown" in row:
         return f"{row['shown']} rows" + ("" if row["next"] is None else ", and more: --limit")
     state = "" if row["state"] == "serving" else f" [{row['state']}]"
-    value = row["value"] if complete else _short(row["value"])
+    value = legible(row["value"], row["bytes"]) if isinstance(row["value"], str) else row["value"]
+    value = value if complete else _short(value)
     held = f"version {row['version']}, {row['bytes']} bytes{_expiry(row)}"
     return f"{row['key']}  shard {row['shard']}{state}, {held}  {value}"
 
@@ -235,7 +237,7 @@ def _session_line(row: Row) -> str:
 
 
 def _reply_text(reply: Row) -> str:
-    text = safe(" ".join([reply["code"], *map(str, reply["fields"])]))
+    text = safe(" ".join([reply["code"], *(_short(str(field)) for field in reply["fields"])]))
     return text if reply["tick"] is None else f"{text} (tick {reply['tick']})"
 
 
@@ -268,6 +270,8 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
     [text] damaged.
     """
     found = key_history(directory, Question(bytes.fromhex(key_hex(key, in_hex)), in_hex, export, shards))
+    scope = scope_of([directory])
+    warn_of_unread([*scope.aside, *scope.beside])
     if as_json:
         show((with_old_keys("history", row) for row in found.rows()), as_json, str)
     else:
@@ -279,13 +283,16 @@ def history(directory: Path, key: str, export: Path | None, in_hex: bool, shards
 
 def _history_lines(found: KeyHistory) -> Iterable[str]:
     yield f"-- {found.head['key']}, shard {found.head['shard']}"
-    yield HEADER if found.operations else "-- no operation on it was found"
+    rows = list(what_concerns_the_key(found.operations))
+    yield HEADER if rows else "-- no operation on it was found"
     table, peer = Table(), None
-    for row in found.operations:
+    for row in rows:
         if row["peer"] != peer:
             peer = row["peer"]
             yield f"-- in the log of {peer}"
         yield table.lines({**row, "operations": [{name: value for name, value in row.items() if name != "shard"}]})
+    if hidden := len(found.operations) - len(rows):
+        yield f"-- not shown: {counted(hidden, 'internal step')} of its shard (--json has all)"
     if found.now is None:
         yield f"-- stored at {found.head['peer']}, as of index {found.head['at'][1]}: {key_line(found.present)}"
     else:

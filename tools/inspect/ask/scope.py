@@ -39,6 +39,7 @@ class ClusterFolder:
     source: str = ""
     highest: int = 0
     controllers: Mapping[str, str] = field(default_factory=dict)
+    unstarted: tuple[int, ...] = ()
     """See `shardkv.tools.cluster.remote.unfinished.Situation`."""
 
     @property
@@ -241,7 +242,8 @@ def _folder(path: Path, inside: list[Path]) -> ClusterFolder:
             for peer, address in zip(first.get("peers", count()), first.get("addresses", ()), strict=False)
         }
         source, highest = str(found.get("source", "")), max(groups, default=0)
-        return ClusterFolder(path, local, cluster, incarnations, removed, "", source, highest, controllers)
+        unstarted = () if local or first.get("created") else tuple(map(int, first.get("incarnations", ())))
+        return ClusterFolder(path, local, cluster, incarnations, removed, "", source, highest, controllers, unstarted)
     except FileNotFoundError:  # copies that somebody has gathered, or one machine's peers with their settings
         sizes = Counter(name[0] for one in inside if (name := split_name(one.name)))
         return ClusterFolder(path, max(sizes.values(), default=0) > 1 and not any(path.glob("*.toml")))

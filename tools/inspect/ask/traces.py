@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from shardkv.tools.common.failure import NEGATIVE, USAGE, fail, warn
@@ -16,7 +16,7 @@ from shardkv.tools.inspect.answers import (
 from shardkv.tools.inspect.ask.last_words import Death, last_words
 from shardkv.tools.inspect.ask.reader import ask, read_each
 from shardkv.tools.inspect.summary import PeerSummary
-from shardkv.tools.inspect.words import Row
+from shardkv.tools.inspect.words import Row, safe
 
 
 @dataclass
@@ -95,3 +95,17 @@ def one_cluster(heads: Sequence[PeerSummary], code: int) -> None:
     if other is not None:
         a, b = (f"{head.directory} is of cluster {head.cluster[:8]}" for head in (heads[0], other))
         fail(f"{a}, {b}: give the peers of one cluster", code)
+
+
+def old_traces(places: Iterable[Path], traces: Sequence[PeerTrace]) -> list[PeerTrace]:
+    """The traces of old disks of the same cluster, each named after its directory. One that cannot be used is reported on
+    standard error, but is no error."""
+    found, names = [], {trace.name for trace in traces}
+    for trace in read_each(read_trace, places)[0]:
+        assert trace.place is not None
+        if any(trace.head.cluster != other.head.cluster for other in traces):
+            warn(f"{trace.place} is of another cluster: this answer is without it")
+            continue
+        names.add(name := safe(str(trace.place) if trace.place.name in names else trace.place.name))
+        found.append(replace(trace, head=replace(trace.head, name=name)))
+    return found

@@ -28,6 +28,8 @@ from shardkv.tools.inspect.words import Row, key_meant
 
 _PHASES = {"freeze": 0, "livechunk": 0, "installchunk": 1, "install": 2}
 """The order of the steps of one change. All other operations come after them."""
+_ON_KEYS = ("put", "delete", "transact", "expire")
+_HANDOVERS = ("freeze", "install", "keep", "revoke")
 
 
 def key_history(path: Path, question: Question) -> KeyHistory:
@@ -51,7 +53,19 @@ def key_history(path: Path, question: Question) -> KeyHistory:
 
 
 def _has_the_key(found: KeyHistory) -> bool:
-    return found.present["found"] or any("num" not in row for row in found.operations)
+    return found.present["found"] or any(row["command"] in _ON_KEYS for row in found.operations)
+
+
+def what_concerns_the_key(operations: Iterable[Row]) -> Iterator[Row]:
+    """The operations on the key, and the steps that hand its shard over since the key may have existed."""
+    begun = False
+    for row in operations:
+        outcome = row["outcome"] or {}
+        version = outcome.get("version_after")
+        hands_over = row["command"] in _HANDOVERS and outcome.get("code", "OK") == "OK"
+        if row["command"] in _ON_KEYS or (hands_over and (begun or version != 0)):
+            yield row
+            begun = True
 
 
 # --- a cluster -------------------------------------------------------------------------------------------------------
@@ -81,12 +95,25 @@ def _of_cluster(path: Path, places: Sequence[Path], limits: list[str], question:
     limits += [error.message for error in errors]
     limits += [limit for found in had.values() for limit in found.limits]
     operations = list(_expiring_once(row for _, row in merge(*map(_in_order, had.values()), key=itemgetter(0))))
+    _place_live_copies(operations)
     if 0 not in groups:
         known = _configurations([place for place, head in heads.items() if head.gid == 0])
         limits += _groups_lacking(known, groups, owner.head["shard"])
         limits += _name_recoveries(known, operations, owner.head["shard"])
     damaged = any(error.exit_code != UNREACHABLE for error in errors) or any(one.damaged for one in had.values())
     return KeyHistory(owner.head, operations, owner.present, owner.now, limits, damaged)
+
+
+def _place_live_copies(operations: list[Row]) -> None:
+    """A live copy runs while the old group still writes. So it goes before the writes with a later time, but never before the
+    one whose version it carries."""
+    for at, copy in [(at, row) for at, row in enumerate(operations) if row["command"] == "livechunk"]:
+        carried, to = (copy["outcome"] or {}).get("version_after"), at
+        while to and (row := operations[to - 1])["command"] in _ON_KEYS and row["time_ms"] > copy["time_ms"]:
+            if carried is not None and carried == (row["outcome"] or {}).get("version_after"):
+                break
+            to -= 1
+        operations.insert(to, operations.pop(at))
 
 
 def _expiring_once(operations: Iterable[Row]) -> Iterator[Row]:
@@ -132,7 +159,11 @@ def _of_group(places: Sequence[Path], question: Question, errors: list[Unreadabl
     operations = [rows[at] for at in sorted(rows)]
     stored = max(answer.head["stored"][1] for answer in answers)
     whole = any(not answer.limits and answer.head["last"] >= stored for answer in answers)
-    limits = [f"{one.head['peer']}: {limit}" for one in answers if one.damaged or not whole for limit in one.limits]
+    # What a peer lacks matters only if no other one has it, so one of those that are up to date speaks for the group.
+    current = [one for one in answers if one.head["last"] >= stored] or answers
+    fullest = max(current, key=lambda one: (len(one.operations), -one.head["first"]))
+    lacking = (one for one in answers if one.damaged or (one is fullest and not whole))
+    limits = [f"{one.head['peer']}: {limit}" for one in lacking for limit in one.limits]
     disputes = list(_disputes(answers, operations))
     best = max(answers, key=lambda answer: answer.now["at"][1] if answer.now else -1)
     damaged = bool(disputes) or any(answer.damaged for answer in answers)

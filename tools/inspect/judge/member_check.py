@@ -287,6 +287,32 @@ def _lost(path: Path, name: str, group: Group | None, size: int) -> Finding:
     return Finding("fault", "missing", str(path), text, (name,), (evidence,), cause, advice)
 
 
+def made_again(group: Group) -> Iterator[Finding]:
+    """New disks of members that the group knows with another disk. The rule is that of `membership.next_disk_ids`."""
+    refused = []
+    for log in (log for log in group.later if log.facts.mode == "forming" and log.shape.peer in log.facts.disk_ids):
+        peer, ids = log.shape.peer, log.facts.disk_ids
+        for other in (other for other in group.logs if other.disk is not log.disk):
+            if other.facts.disk_ids.get(peer, ids[peer]) != ids[peer] or (
+                other.facts.mode != "forming" and len(ids) == 1
+            ):
+                refused.append((log, other.label))
+                break
+    intact = [label for label in group.intact if all(label != log.label for log, _ in refused)]
+    for log, witness in refused:
+        text = (
+            f"the disk of {peer_name(group.gid, log.shape.peer)} is missing: this is a new one, which its group refuses"
+        )
+        evidence = (f"{witness} has bootstrapped the group without this disk",)
+        cause = (
+            "the peer was started with `serve --new` after its directory was lost, or while its disk was not mounted"
+        )
+        advice = (
+            f"If you have the old directory, put it back as it was. {way_on(replacing(log.disk), intact, group.size)}"
+        )
+        yield Finding("fault", "missing", str(log.disk.place), text, (log.label,), evidence, cause, advice)
+
+
 def way_on(command: str, intact: Sequence[str], size: int) -> str:
     """What to do if a disk is lost for good."""
     if 2 * len(intact) > size > 0:

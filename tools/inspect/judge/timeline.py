@@ -46,7 +46,7 @@ class Event:
 
     `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is. `kind` is one of start
     stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
-    unfinished move rebuild recovery error journal clock.
+    unfinished move rebuild recovery error journal clock withdraw.
     `other` is the peer that was voted for or followed, `index` that of the entry. A
     crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one. `order_ms` is no key:
     it is where an entry stands among the other events.
@@ -76,9 +76,9 @@ class Event:
 # --- events ----------------------------------------------------------------------------------------------------------
 
 
-def events(traces: Sequence[PeerTrace]) -> list[Event]:
-    """All events, in order."""
-    found = [event for trace in traces for event in journal_events(trace)]
+def events(traces: Sequence[PeerTrace], old: Sequence[PeerTrace] = ()) -> list[Event]:
+    """All events, in order. Of `old` disks only the journals count: their logs may be of another history."""
+    found = [event for trace in traces for event in journal_events(trace, traces)]
     for trace in traces:
         for death in trace.deaths:
             text = f"ends with an error: {death.why}" if death.ran else f"cannot start: {death.why}"
@@ -89,7 +89,9 @@ def events(traces: Sequence[PeerTrace]) -> list[Event]:
         found += _clocks(group)
     if controller := next((trace for trace in traces if trace.gid == 0), None):
         found += _changes(controller, traces, max((event.time_ms for event in found), default=0))
-    return sorted(found, key=Event.place)
+    found += (event for trace in old for event in journal_events(trace))
+    # A crash that is dated by an entry comes after that entry.
+    return sorted(found, key=lambda event: (event.place(), event.kind == "crash" and event.time_ms != event.until_ms))
 
 
 def place_crash(found: list[Event], peer: str, time_ms: int, text: str) -> bool:
@@ -119,26 +121,38 @@ _WORDS = {
 }
 
 
-def journal_events(trace: PeerTrace) -> Iterator[Event]:
-    """The events in a peer's journal, in its order."""
+def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterator[Event]:
+    """The events in a peer's journal, in its order. The logs of `others` help to date its crashes."""
+    runs = [run for one in (trace, *others) if one.gid == trace.gid for run in one.runs]
     last: Row | None = None
+    role = ""
     for record in trace.journal:
         name = str(record["name"])
         if name == "start" and last is not None and last["name"] != "stop":
-            yield _crash(trace, last, last["time_ms"], record["time_ms"])
-        kind = {"snapshot installed": "snapshot"}.get(name, name)
-        words = _WORDS.get(name, f"{name} in term {{term}}")
+            led_ms = min(_led_until(trace, last["boot"], runs), record["time_ms"])
+            yield _crash(trace, last, max(last["time_ms"], led_ms), record["time_ms"])
+        last = record
+        if name == "alive":  # it only dates the crash that follows
+            continue
+        kind = "journal" if name not in _WORDS else "snapshot" if name == "snapshot installed" else name
+        words = _WORDS.get(name, "{name} in term {term}")
         if name == "follow" and record["peer"] is None:
             kind, words = "step-down", "steps down in term {term}"
-        text = words.format(boot=record["boot"], term=record["term"], peer=record["peer"])
-        if kind not in {*_WORDS, "snapshot", "step-down"}:
-            kind = "journal"
+            if role.endswith("candidate"):
+                kind, words = "withdraw", "stops asking for votes in term {term}"
+        role = name if name in ("pre-candidate", "candidate", "leader") else role
+        text = words.format_map(record)
         yield _event(trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"])
-        last = record
     if last is not None and last["name"] != "stop" and not trace.head.running:
         # It ran at least until its latest entry was created.
-        alive_ms = max([last["time_ms"], *(run["to_ms"] for run in trace.runs)])
+        alive_ms = max(last["time_ms"], _led_until(trace, last["boot"], runs), *(run["to_ms"] for run in trace.runs))
         yield _crash(trace, last, alive_ms, None)
+
+
+def _led_until(trace: PeerTrace, boot: int, runs: Iterable[Row]) -> int:
+    """The time of the last entry that the peer created as a leader during one start; 0 if no log has one."""
+    terms = {line["term"] for line in trace.journal if (line["name"], line["boot"]) == ("leader", boot)}
+    return max((run["to_ms"] for run in runs if run["term"] in terms), default=0)
 
 
 def _changes(controller: PeerTrace, traces: Sequence[PeerTrace], end_ms: int) -> Iterator[Event]:
@@ -223,7 +237,8 @@ def _log(group: Sequence[PeerTrace], journals: Sequence[Event]) -> Iterator[Even
     """The events in the log entries of a group, each once. They belong to the leader that appended the entry."""
     gid = group[0].gid
     led = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "leader")}
-    leaders = led | leaders_of(group)
+    followed = {e.term: e.other for e in journals if (e.gid, e.kind) == (gid, "follow")}
+    leaders = followed | led | leaders_of(group)
     holders = {id(told): trace.name for trace in group for told in trace.told}
     shown: set[tuple[str, str]] = set()
     before: ConfigRecord | None = None

@@ -28,7 +28,7 @@ from shardkv.tools.inspect.facts import Disk
 from shardkv.tools.inspect.judge import old_check, peer_check
 from shardkv.tools.inspect.judge.cross_check import Group, cross_check, without_a_majority
 from shardkv.tools.inspect.judge.findings import Finding, Result, SeenPeer, Severity, Verdict
-from shardkv.tools.inspect.judge.member_check import Members, absent, sort_out
+from shardkv.tools.inspect.judge.member_check import Members, absent, made_again, sort_out
 from shardkv.tools.inspect.judge.shard_check import (
     InForce,
     change_notes,
@@ -90,9 +90,9 @@ def _judged(scope: Scope, progress: Progress) -> tuple[Verdict, list[Disk]]:
     )
     found += peer_check.crashes(members.groups.values(), len(disks), words)
     faulty = {one.place for one in between}
-    found += (
-        note for group in members.groups.values() if group.place not in faulty for note in peer_check.notes(group)
-    )
+    refused = {one.place for one in between if one.kind == "missing"}
+    for group in (group for group in members.groups.values() if group.place not in faulty):
+        found += (note for note in peer_check.notes(group) if note.place not in refused)
     found += [*(one for one in past if one.kind == "set-aside"), *peer_check.without_logs(disks, words)]
     found = [replace(one, advice=scope.fill_in(one.advice)) for one in found]
     found.sort(key=lambda one: get_args(Severity).index(one.severity))
@@ -112,6 +112,7 @@ def _between(members: Members, known: InForce | None) -> Iterator[Finding]:
             found = [fork, *(replace(one, advice=fork.advice) if one.place == fork.place else one for one in found)]
         yield from found
         yield from peer_check.no_state_left(group)
+        yield from made_again(group)
     yield from shard_check(members.groups, known)
 
 

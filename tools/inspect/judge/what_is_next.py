@@ -53,6 +53,10 @@ def what_is_next(
             down=now.down | ({0} if old_controllers and stage.current else set()),
             returned={place: owner.name for place, owner in running.items() if owner.gid in stage.retired},
         )
+    if folder is not None and folder.unstarted and _await_their_start(folder.unstarted, ours, 0 in now.down):
+        new = {disk.owner.name for disk in usable if disk.owner and disk.owner.incarnation in folder.unstarted}
+        on_disk = {name: place for name, place in now.on_disk.items() if gid_in(name) or name in new}
+        now = replace(now, unstarted=folder.unstarted, down=now.down | {0}, on_disk=on_disk)
     levels = {gid: max((log.facts.level for log in group.logs), default=0) for gid, group in members.groups.items()}
     now = replace(now, levels={gid: level for gid, level in levels.items() if level and gid in {0, *now.members}})
     kept = [one for one in scope.aside if now.local and one.suffix != REMOVED and _is_a_controllers(one)]
@@ -61,6 +65,17 @@ def what_is_next(
         advice = step.advice + move_first(kept) * (step.kind == "renew")
         steps.append(Finding("fault" if step.is_due else "note", "unfinished", TOGETHER, step.text, advice=advice))
     return [*steps, *_not_served(now, members, known), *_old_level(now)]
+
+
+def _await_their_start(incarnations: Sequence[int], disks: Sequence[Disk], are_down: bool) -> bool:
+    """Whether `ctrl renew` has made these controllers, and no disk at hand suggests that they have run. The file that names
+    them may be an old copy, so a group that has seen a rebuild counts as such a sign, unless they `are_down`."""
+    from shardkv.ctrler.first_change import is_renewed  # which loads most of a peer
+
+    shapes = (disk.facts.shape for disk in disks if disk.owner and not disk.owner.gid and disk.facts)
+    elected = any(shape and shape.last.index > 1 and shape.incarnation >= min(incarnations) for shape in shapes)
+    rebuilt = not are_down and any(disk.facts and disk.facts.epoch for disk in disks)
+    return all(map(is_renewed, incarnations)) and not elected and not rebuilt
 
 
 def _is_a_controllers(old: Path) -> bool:

@@ -189,11 +189,11 @@ def _describer(machine: str) -> Callable[[bytes], Any]:
 
 
 def plain(value: Any, style: Style = PLAIN) -> Any:
-    """A value for JSON: bytes become text, also inside lists and maps."""
+    """A value for JSON: bytes become text and stay whole, also inside lists and maps."""
     if type(value) is bytes:
         if style.salt is not None:
             return redacted(value, style.salt)
-        return value.hex() if style.in_hex else shown(value)
+        return value.hex() if style.in_hex else shown(value, len(value))
     if isinstance(value, tuple | list):
         return [plain(item, style) for item in value]
     if isinstance(value, dict):

@@ -186,7 +186,7 @@ class _Subject:
         said = describe_operation(one, self.style, self.narrator)
         if text := self.narrator.for_key(one.command, self.key):
             said["text"] = text
-            if outcome and outcome["effect"] == "applied" and outcome["version_after"]:
+            if outcome and outcome["text"] == "done" and outcome["version_after"]:
                 outcome = outcome | {"text": f"done, version {outcome['version_after']}"}
         return {
             "index": index,

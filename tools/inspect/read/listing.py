@@ -95,6 +95,10 @@ class Wanted:
         prefix = bytes.fromhex(self.prefix or "")
         return prefix, key_meant(prefix)
 
+    def wants(self, key: bytes) -> bool:
+        """Whether this is a key that was asked for. Without a condition on keys, all are."""
+        return key in self._keys if self.key is not None else key.startswith(self._prefixes)
+
     def matches(self, entry: Entry, style: Style) -> bool:
         """Whether the entry meets the conditions."""
         if self._everything:
@@ -321,7 +325,11 @@ class _Writer:
         if outcomes is not None:
             for operation, outcome in zip(row.get("operations", ()), outcomes, strict=True):
                 operation["outcome"] = outcome
-        if self._style.brief and self._wanted.of_operations and "operations" in row:
+        if self._wanted.of_operations and "operations" in row:
             both = zip(row["operations"], decoded(entry), strict=True)
-            row["operations"] = [operation for operation, one in both if self._wanted.fits(one, self._style)]
+            fitting = [(operation, one) for operation, one in both if self._wanted.fits(one, self._style)]
+            for operation, one in fitting:
+                operation["text"] = self._narrator.for_keys(one.command, self._wanted.wants) or operation["text"]
+            if self._style.brief:
+                row["operations"] = [operation for operation, _ in fitting]
         return self._table.lines(row) if self._form == "table" else self._encode({"peer": self._peer, **row})

@@ -137,6 +137,14 @@ def _failed(peer: OpenPeer) -> Iterator[str]:
 # --- the log ---------------------------------------------------------------------------------------------------------
 
 
+def _disk_ids(log: ReadTxn) -> list[tuple[int, int]]:
+    from shardkv.raftlog.membership import read_disk_ids  # which loads Trio
+
+    with suppress(CorruptLog):
+        return list(read_disk_ids(log, Mode.FORMING).ids.items())
+    return []
+
+
 def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], unapplied: Unapplied | None) -> Row:
     found, agreed, latest, unapplied = _shape(peer, log, applied, unapplied)
     hard = read_hard(log)
@@ -145,6 +153,7 @@ def _log_facts(peer: OpenPeer, log: ReadTxn, applied: tuple[LogId, Membership], 
         "base": read_base(log)[0].index,
         "boot": read_boot(log),
         "mode": hard.mode.name.lower(),
+        "disk_ids": _disk_ids(log) if hard.mode is Mode.FORMING else [],
         "recover_to": hard.recover_to,
         "highest": hard.highest,
         "members": agreed.voters,

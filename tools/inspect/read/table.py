@@ -16,10 +16,9 @@ from shardkv.tools.inspect.words import Row, clock, safe
 HEADER = "  index term time (UTC)   operation"
 CLIENT_SHOWN = 6
 """How many hex digits of a client's number are shown."""
-WORDS_LEAST = 48
-"""So many columns of a line are never cut off in favour of what follows the words."""
 
-_INDENT = " " * HEADER.index("operation")
+_COLUMNS = re.compile(r"[ \d!~:.-]+ ")
+_DISPENSABLE = [re.compile(one) for one in (r"shard \d+", r"\[\w+#\d+\]", "by the operator")]
 _FATES = {"no": "[never committed]", "unknown": "[not known to be committed]"}
 _DATE = re.compile(r"^-- (\d{4}-\d\d-\d\d)\n", re.MULTILINE)
 
@@ -72,8 +71,8 @@ def operation_text(operation: Row) -> str:
 
 
 class Screen:
-    """Prepares lines for standard output. Only a terminal gets them cut, and not if they must stay `whole`. With
-    `fold`, what follows the words of an operation goes to a line of its own if there is no room for it."""
+    """Prepares lines for standard output. Only a terminal gets them cut, and not if they must stay `whole`. For
+    `fold`, see `fitted`."""
 
     def __init__(self, *, whole: bool = False, fold: bool = False) -> None:
         self._fold = fold
@@ -93,21 +92,22 @@ class Screen:
 
 
 def fitted(line: str, width: int, *, fold: bool = False) -> str:
-    """A line with at most `width` columns. Its shard goes first, then the end of its words, then its session. Notes stay
-    whole. For `fold`, see `Screen`."""
+    """A line as one or more of at most `width` columns. Only the words of an operation are cut. To make room, its shard,
+    its session and the usual author are dropped, unless `fold` keeps them. The rest goes to the next line."""
     from rich.cells import cell_len, set_cell_size
 
-    def cut(text: str, room: int) -> str:
-        return text if cell_len(text) <= room else set_cell_size(text, max(room - 3, 0)) + "..."
-
     words, _, after = line.partition("\t")
-    if line.startswith("--") or cell_len(words) + cell_len(after) + 2 * bool(after) <= width:
-        return line.replace("\t", "  ")
-    if fold and after:
-        return "\n".join([cut(words, width), *wrap(after, width, initial_indent=_INDENT, subsequent_indent=_INDENT)])
-    parts = [part for part in after.split("  ") if part and not part.startswith("shard ")]
-    least = min(cell_len(words), WORDS_LEAST)
-    while parts[1:] and least + cell_len("  ".join(["", *parts])) > width:
-        parts.pop()
-    tail = "  ".join(["", *parts])
-    return cut(cut(words, max(width - cell_len(tail), least)) + tail, width)
+    if line.startswith("--"):
+        return "\n".join(wrap(line, max(width, 20), subsequent_indent="-- ", break_on_hyphens=False))
+    parts = [part for part in after.split("  ") if part]
+    for dispensable in () if fold else _DISPENSABLE:
+        if cell_len("  ".join([words, *parts])) > width:
+            parts = [part for part in parts if not dispensable.fullmatch(part)]
+    if cell_len(whole := "  ".join([words, *parts])) <= width:
+        return whole
+    if cell_len(words) > width:
+        words = set_cell_size(words, max(width - 3, 0)) + "..."
+    columns = _COLUMNS.match(words)
+    indent = " " * min(columns.end() if columns else 2, width // 2)
+    rest = wrap("  ".join(parts), width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
+    return "\n".join([words, *rest])

@@ -66,8 +66,8 @@ _EXPIRE_IF = {
 }
 ROW = b"\0"
 """The first byte of a row's name in a chunk of a shard."""
-LISTED_PUTS = 3
-"""The history of a key names the others in a transaction of at most so many puts."""
+LISTED_KEYS = 3
+"""The history of a key names the others in a transaction of at most so many keys."""
 
 
 class Narrator:
@@ -121,16 +121,22 @@ class Narrator:
         return _move(command) or self._fields(command)
 
     def for_key(self, command: Command | None, key: bytes) -> str | None:
-        """What a transaction of many puts, as `put_many` sends it, or a live page does to one key. None for any other
+        """What a transaction or a live page does to one key. None if the words of the whole command say that well."""
+        return _live_row(command, key) if isinstance(command, LiveChunk) else self.for_keys(command, key.__eq__)
+
+    def for_keys(self, command: Command | None, wanted: Callable[[bytes], bool]) -> str | None:
+        """A transaction that also has other keys, with the wanted ones first: the line may be cut. None for any other
         command."""
-        if isinstance(command, LiveChunk):
-            return _live_row(command, key)
-        if not isinstance(command, Transact) or command.checks or command.otherwise or len(command.keys) <= LISTED_PUTS:
+        if not isinstance(command, Transact) or not (others := sum(not wanted(key) for key in command.keys)):
             return None
-        if not all(isinstance(step, SetStep) for step in command.steps):
-            return None
-        own = self._steps(step for step in command.steps if step.key == key)
-        return f"transact: {own}, and puts of {len(command.keys) - 1} other keys"
+        if command.checks or command.otherwise or any(isinstance(step, Transact) for step in command.steps):
+            names = ", ".join(self._key(key) for key in sorted(command.keys) if wanted(key))
+            return f"transact: (on {names}) {self._transaction(command)}"
+        own = self._steps(step for step in command.steps if wanted(step.key))
+        if len(command.keys) <= LISTED_KEYS:
+            return f"transact: {own}, {self._steps(step for step in command.steps if not wanted(step.key))}"
+        what = "puts of" if all(isinstance(step, SetStep) for step in command.steps) else "steps on"
+        return f"transact: {own}, and {what} {counted(others, 'other key')}"
 
     def _fields(self, command: Any) -> str:
         fields = (

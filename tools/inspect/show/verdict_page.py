@@ -16,10 +16,17 @@ from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of, read_trace
 from shardkv.tools.inspect.judge.findings import Verdict
 from shardkv.tools.inspect.judge.timeline import Event, configurations, events
 from shardkv.tools.inspect.show.timeline_page import page
-from shardkv.tools.inspect.show.verdict_text import COLUMNS, HEADS, cells, details, headline, title, what_was_seen
+from shardkv.tools.inspect.show.verdict_text import (
+    COLUMNS,
+    HEADS,
+    cells,
+    details,
+    heading,
+    headline,
+    title,
+    what_was_seen,
+)
 from shardkv.tools.inspect.words import safe
-
-WORDS = {"fine": "Fine", "partial": "Partly checked", "faulty": "Faulty"}
 
 
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
@@ -74,10 +81,11 @@ def verdict_page(
         Note(HEADS[one.severity], title(one, verdict), list(details(one)), one.severity == "fault")
         for one in verdict.findings
     ]
+    words, bad = heading(verdict)
     return replace(
         whole,
-        verdict=WORDS[verdict.result],
-        bad=None if verdict.result == "partial" else verdict.result == "faulty",
+        verdict=words,
+        bad=bad,
         text=f"{headline(verdict)} {what_was_seen(verdict)} {whole.text}",
         notes=notes,
         blocks=[*whole.blocks[:-1], peers, *whole.blocks[-1:]],

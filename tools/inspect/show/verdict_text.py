@@ -10,6 +10,11 @@ from shardkv.tools.inspect.words import counted, position
 
 COLUMNS = ("peer", "state", "term", "last entry", "committed")
 HEADS = {"fault": "FAULT", "unchecked": "NOT CHECKED", "note": "note"}
+_RESERVATIONS = {
+    "accepted-loss": "a loss was accepted",
+    "not-served": "some shards are not served",
+    "not-read": "some directories were not read",
+}
 
 
 def headline(verdict: Verdict) -> str:
@@ -33,6 +38,14 @@ def headline(verdict: Verdict) -> str:
         words.append("A change is not finished.")
     told = (found.text for found in verdict.findings if found.kind in ("not-served", "accepted-loss"))
     return " ".join([*words, *(f"{text[0].upper()}{text[1:]}." for text in told)])
+
+
+def heading(verdict: Verdict) -> tuple[str, bool | None]:
+    """The `headline` in a few words, and whether that is bad news. None if it is neither good nor bad."""
+    kinds = {found.kind for found in verdict.findings}
+    words = {"fine": [], "partial": ["partly checked"], "faulty": ["faulty"]}[verdict.result]
+    words += [text for kind, text in _RESERVATIONS.items() if kind in kinds and verdict.result != "faulty"]
+    return ("; ".join(words).capitalize(), verdict.result == "faulty" or None) if words else ("Fine", False)
 
 
 def what_was_seen(verdict: Verdict) -> str:
