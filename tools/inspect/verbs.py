@@ -68,6 +68,7 @@ VERBS = {
     "sessions": Verb("read.state:sessions", complete=True),
     "history": Verb("read.history:history", complete=True),
     "counts": Verb("read.writes:counts", over_network=False),
+    "outline": Verb("read.outline:outline", over_network=False),
     "writes": Verb("read.writes:writes", over_network=False),
     "tokens": Verb("read.history:token_names", over_network=False),
     "access": Verb("read.history:access", over_network=False),

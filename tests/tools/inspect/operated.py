@@ -25,6 +25,7 @@ from shardkv.config import shard_of
 from shardkv.ctrler import api
 from shardkv.errors import NoKey
 from shardkv.places import peer_name
+from shardkv.raftlog.limits import NodeLimits
 from shardkv.tools.backup.file import BackupReader, Header
 from shardkv.tools.backup.floor import floor_for, number_for
 from shardkv.tools.backup.restore import Installer, announce, first_config, publish
@@ -44,6 +45,7 @@ from shardkv.tools.swarm.site import Site, copy_of
 LAYOUTS = ("up", "serve", "machines")
 OPERATIONS = ("recover", "exchange", "rebuild", "replace", "restore", "accept_loss", "roll_back", "move")
 KEYS = [b"key-%d" % number for number in range(10)]
+SHORT_LOGS = NodeLimits(log_bytes=600, keep_bytes=200)
 REST_S = 2.5
 """By then every peer has stored what is committed."""
 
@@ -132,13 +134,14 @@ class Truth:
         return all(n <= number or self.writes[n][0] != self.writes[number][0] for n in numbers)
 
 
-def operate(seed: int, folder: Path, script: Sequence[str] = ()) -> Truth:
+def operate(seed: int, folder: Path, script: Sequence[str] = (), *, compacted: bool = False) -> Truth:
     """Play a case, and write its directories. Seeds that follow each other begin with different operations and layouts.
-    With a `script`, these operations are made, and none is killed."""
+    With a `script`, these operations are made, and none is killed. With `compacted`, the logs of shard groups keep
+    only a few entries."""
 
     async def body(world: SimWorld) -> Truth:
         with ExitStack() as stack:
-            operator = _Operator(world, Random(seed), folder, stack)
+            operator = _Operator(world, Random(seed), folder, stack, compacted)
             await operator.run(OPERATIONS[seed % len(OPERATIONS)], script)
             operator.lay_out(LAYOUTS[seed % len(LAYOUTS)])
             return operator.truth
@@ -149,10 +152,11 @@ def operate(seed: int, folder: Path, script: Sequence[str] = ()) -> Truth:
 class _Operator:
     """Each operation returns whether the case can go on."""
 
-    def __init__(self, world: SimWorld, rng: Random, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, world: SimWorld, rng: Random, folder: Path, stack: ExitStack, compacted: bool) -> None:
         self.world, self.rng, self.folder, self.stack = world, rng, folder, stack
         self.truth = Truth()
         self.site = Site(SimCluster(world), rng)
+        self.limits = self.site.cluster._limits = SHORT_LOGS if compacted else None
         self.cluster_id = world.rng("cluster id").randbytes(16)
         self.wall_ms = partial(world._wall_ms, "operator")
         self.old: list[tuple[Path, str, str]] = []
@@ -250,6 +254,7 @@ class _Operator:
             group.crash()
         self.world._disks.clear()
         self.site = site = Site(self.site.cluster, self.rng)
+        site.cluster._limits = self.limits
         self.truth = Truth(self.truth.told, list(state.items()))
         self.old, self.wiped, self.changed, site.cluster._replicas = [], set(), set(), 3
         groups = {gid: site.cluster._servers(gid) for gid in [site.add_group() for _ in range(2)]}

@@ -15,13 +15,16 @@ import trio
 from click.testing import CliRunner
 
 from shardkv import disks, txn
+from shardkv.client.group_caller import GroupCaller
 from shardkv.config import shard_of
 from shardkv.errors import NoKey, VersionMismatch
+from shardkv.protocol import Method
 from shardkv.tools.backup.file import Header
 from shardkv.tools.backup.take import ClusterBackup
 from shardkv.tools.cli.inspect.commands import inspect
 from shardkv.tools.demos import stories
 from shardkv.tools.inspect.ask.beside import heading_of
+from shardkv.tools.inspect.ask.ledger import Ledger
 from shardkv.tools.recovery.copies import Cluster, newer_copies, open_sources
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
@@ -128,7 +131,7 @@ class Accident:
             await ClusterBackup(self.cluster.client()._router, lambda: 1).write(stream, Header(b"id", SHARDS, 1, 1))
         return open_sources(self.stack, [file], Cluster(b"id", SHARDS, [gid]), lambda: 1)
 
-    async def accepted_loss(self) -> None:
+    async def accepted_loss(self, returns: bool = False) -> None:
         async with trio.open_nursery() as nursery:
             operator = Operator(self.cluster, nursery)
             with pytest.MonkeyPatch.context() as patch:
@@ -136,7 +139,7 @@ class Accident:
             await self.lose()
             await operator.client.cancel(accept_loss=True)
             await trio.sleep(10)
-            if self.rng.random() < 0.5:  # its copy is deleted, and only the log has the writes
+            if returns or self.rng.random() < 0.5:  # its copy is deleted, and only the log has the writes
                 self.copy("cut off", 2)
                 operator.net.heal()
                 await trio.sleep(15)
@@ -144,18 +147,21 @@ class Accident:
 
 
 ACCIDENTS = ["nothing", "rollback", "survivor", "survivor_gone", "empty", "backup", "accepted_loss"]
-LOGS = ["whole", "long", "short"]
-"""Long logs are compacted, so they cannot be replayed, but they reach back to the accident. Short ones may not."""
+LOGS = ["whole", "long", "short", "kept", "kept a little"]
+"""Kept logs are as short as can be, but the peers keep their past as they do by default, or only its last few flushes.
+The others have no past. Long logs are compacted, so they cannot be replayed,
+but they reach back to the accident. Short ones may not."""
 
 
 def check(folder: Path, name: str, seed: int, logs: str) -> tuple[int, int]:
     """Returns how many writes are lost, and how many are listed."""
-    rng, compact = Random(f"{name} {seed}"), logs != "whole"
+    rng, compact = Random(f"{name} {seed}"), logs not in ("whole", "kept")
 
     async def body(world) -> tuple[Accident, dict]:
         limits = stories.LIMITS
-        if compact:
-            size, keep = (rng.choice((600, 2000)), 100) if logs == "short" else (40_000, 20_000)
+        if logs != "whole":
+            world._past_bytes = {"kept": world._past_bytes, "kept a little": 6000}.get(logs, 0)
+            size, keep = (rng.choice((600, 2000)), 100) if logs != "long" else (40_000, 20_000)
             limits = replace(limits, log_bytes=size, keep_bytes=keep, behind_bytes=0)
         cluster = SimCluster(world, controllers=1, replicas=1, shards=SHARDS, service=True, limits=limits)
         for gid in (0, 1, 2):
@@ -198,7 +204,7 @@ def check(folder: Path, name: str, seed: int, logs: str) -> tuple[int, int]:
 @pytest.mark.parametrize(
     ("name", "logs"),
     [
-        *((name, "whole") for name in ACCIDENTS),
+        *((name, logs) for logs in ("whole", "kept") for name in ACCIDENTS),
         ("rollback", "long"),
         ("accepted_loss", "long"),
         ("survivor_gone", "short"),
@@ -222,11 +228,13 @@ def test_the_list_is_the_truth_in_many_cases(tmp_path, seed):
             check(tmp_path / f"{name}-{logs}", name, seed, logs)
 
 
-def played(folder: Path, script, replicas: int = 1) -> Path:
+def played(folder: Path, script, replicas: int = 1, limits=None, past: bool = True) -> Path:
     """The cluster's directory after `script(accident, kv)`."""
 
     async def body(world) -> None:
-        cluster = SimCluster(world, controllers=1, replicas=replicas, shards=SHARDS, service=True)
+        world._past_bytes *= past
+        options = {"limits": limits} if limits else {}
+        cluster = SimCluster(world, controllers=1, replicas=replicas, shards=SHARDS, service=True, **options)
         for gid in (0, 1, 2, 3):
             cluster.group(gid).start()
         await cluster.controller_client().init({gid: cluster._servers(gid) for gid in (1, 2, 3)}, deadline_s=30.0)
@@ -337,7 +345,57 @@ def test_a_key_that_one_loss_leaves_missing_is_still_in_doubt_after_another(tmp_
 
     folder = played(tmp_path, script)
     put_back(folder, "server-3-0")
-    assert "server-3-0 differs from the cluster in 1 more key" in lost(folder)[1]
+    assert "server-3-0 differs from the cluster in 1 key, such as" in lost(folder)[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("past", [True, False])
+def test_a_shard_that_was_revoked_after_a_compaction_is_never_called_fine(tmp_path, past):
+    async def script(accident: Accident, kv) -> None:
+        for _ in range(5):
+            await kv.put(IN[1], bytes(9000))
+        await accident.accepted_loss(returns=True)
+
+    folder = played(tmp_path, script, 1, replace(stories.LIMITS, log_bytes=40_000, keep_bytes=20_000), past)
+    code, text = lost(folder)
+    assert (code, "server-2-0 has writes to shard 0 in entries" in text) == ((1, False) if past else (3, True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rolled_back", [False, True])
+def test_a_removed_peer_that_shares_no_entry_is_doubted_only_if_its_group_may_have_gone_back(tmp_path, rolled_back):
+    async def script(accident: Accident, kv) -> None:
+        world, group = accident.cluster._world, accident.cluster.group(1)
+        await kv.put(KEYS[0], b"first")
+        await trio.sleep(3)
+        old = {place: disk.copy() for place, disk in world._disks.items() if place[0] in group.names.values()}
+        await kv.put(KEYS[0], b"second")
+        await trio.sleep(3)
+        accident.copy("old", 1)
+        if rolled_back:
+            group.crash()
+            world._disks |= old
+            group.start()
+        await trio.sleep(3)
+        rpc = world.net.rpc(accident.cluster._client_host("operator"))
+        await GroupCaller(rpc, 1, group._addresses, rng=accident.rng).call(Method.PEER_REMOVE, [2], deadline_s=None)
+        group.crash(2)
+        del group.names[2]
+        for _ in range(30):
+            await accident.cluster.client().put(KEYS[0], bytes(200))
+        await accident.move(2)
+
+    folder = played(tmp_path, script, 3, replace(stories.LIMITS, log_bytes=600, keep_bytes=100, behind_bytes=0), False)
+    (tmp_path / "old" / "server-1-2").rename(folder / "server-1-2.removed")
+    code, text = lost(folder)
+    assert (code != 0, "server-1-2.removed" in text) == (rolled_back, rolled_back), text
+
+
+@pytest.mark.slow
+@pytest.mark.process
+def test_a_healthy_cluster_in_use_needs_no_replay(used_disks, monkeypatch):
+    monkeypatch.setattr(Ledger, "add", lambda *_: pytest.fail("a disk was replayed"))
+    assert lost(used_disks.folder) == (0, "These disks hold no committed write that the cluster has lost.\n")
 
 
 def lost(*words) -> tuple[int, str]:

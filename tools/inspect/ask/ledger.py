@@ -96,11 +96,42 @@ class Stretch:
     end: End = field(default_factory=End)
 
 
+class Unreplayed(NamedTuple):
+    """A log has writes to a shard in the entries first..last, and then deletes the shard under the change `num`. No state
+    of the shard from that time is left."""
+
+    disk: Disk
+    gid: int
+    shard: int
+    num: int
+    revoked: bool
+    first: int
+    last: int
+
+
+class _BlindWrites:
+    """`spans` has for each shard the first and the last entry with a write that no stretch has followed."""
+
+    def __init__(self) -> None:
+        self.spans: dict[int, tuple[int, int]] = {}
+        self._ended: dict[tuple[int, int], tuple[int, int]] = {}  # a change tries to delete before it revokes
+
+    def see(self, row: Row) -> Iterator[tuple[int, int, bool, int, int]]:
+        """Take an entry with hints. Yields the last fields of an `Unreplayed` for each span that it ends."""
+        for shard in {hint[0] for hint in row["hints"] if hint[1] is not None}:
+            self.spans[shard] = self.spans.get(shard, (row["index"],))[0], row["index"]
+        for shard, num, revoked in row["left"]:
+            if span := self._ended.get((shard, num)) or self.spans.pop(shard, None):
+                self._ended[shard, num] = span
+                yield shard, num, revoked, *span
+
+
 class Ledger:
     """The stretches of all disks. Its methods raise `sqlite3.OperationalError` if the temporary file has no room."""
 
     def __init__(self) -> None:
         self.stretches: list[Stretch] = []
+        self.unreplayed: list[Unreplayed] = []
         self._numbers = count()
         self._db = sqlite3.connect("", check_same_thread=False)
         weakref.finalize(self, self._db.close)
@@ -114,18 +145,21 @@ class Ledger:
         last: dict[int, Stretch] = {}
         blind = range(0)  # the last entries in a row with hints
         damage: list[str] = []
+        written = _BlindWrites()
         for row in answer:
             if "begin" in row:
                 at = row["begin"][0]
                 hinted = blind.start - 1 if at in blind else at
                 added.append(Stretch(next(self._numbers), log, hinted, disk, gid, row["shard"], row["installed"]))
                 last[row["shard"]] = added[-1]
+                written.spans.pop(row["shard"], None)
             if "shard" in row:
                 self._keep(last[row["shard"]], row, committed)
             elif "index" in row:
                 self._keep_entry(log, row)
                 if "hints" in row:
                     blind = range(blind.start if row["index"] == blind.stop else row["index"], row["index"] + 1)
+                    self.unreplayed += (Unreplayed(disk, gid, *span) for span in written.see(row))
             else:
                 damage = row["damage"]
         self.stretches += added
@@ -150,8 +184,9 @@ class Ledger:
             for key, version, value, expires_ms in row.get("rows", ())
         )
         self._db.executemany("INSERT INTO cells VALUES (?, ?, ?, ?, ?, ?, ?, ?)", cells)
-        spared = ((stretch.number, bytes.fromhex(key), stretch.steps) for key in row.get("spared", ()))
-        self._db.executemany("INSERT OR IGNORE INTO spared VALUES (?, ?, ?)", spared)
+        if "spared" in row:
+            spared = ((stretch.number, bytes.fromhex(key), stretch.steps) for key in row["spared"])
+            self._db.executemany("INSERT OR IGNORE INTO spared VALUES (?, ?, ?)", spared)
         if "end" in row:
             stretch.end = End(*row["end"])
 

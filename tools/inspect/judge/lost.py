@@ -1,5 +1,6 @@
 """The lost writes: keys whose committed state some disk holds, and the cluster has lost. `shardkv inspect lost` prints them.
 
+`continuity` finds the shards that may have lost anything. For those,
 `read.writes` replays each disk, `ledger` keeps the answers, and `lineage` compares them shard by shard. This module decides
 which disks are the cluster, and puts the results together.
 
@@ -30,17 +31,19 @@ from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.gather import Progress, read_again, survey
 from shardkv.tools.inspect.ask.last_words import last_words, of_these_disks
 from shardkv.tools.inspect.ask.ledger import LAST, Cell, Ledger, Stretch
+from shardkv.tools.inspect.ask.outlines import Outline, outline_of
 from shardkv.tools.inspect.ask.reader import Unreadable, ask
 from shardkv.tools.inspect.ask.scope import Scope, scope_of
 from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.facts import Disk
+from shardkv.tools.inspect.judge.continuity import Outlined, ran_through, shards_in, suspect_shards
 from shardkv.tools.inspect.judge.cross_check import Group, Log, contradict, cross_check
 from shardkv.tools.inspect.judge.findings import listed
 from shardkv.tools.inspect.judge.lineage import UNSURE, Branch, Line, Origin, Since, has_expired, has_jumped
 from shardkv.tools.inspect.judge.member_check import sort_out
 from shardkv.tools.inspect.judge.peer_check import own_log, relapses
 from shardkv.tools.inspect.judge.shard_check import in_force
-from shardkv.tools.inspect.words import counted, named
+from shardkv.tools.inspect.words import counted, named, quoted
 
 _SOURCE = re.compile(
     r"shards? (?P<shards>[\d, ]+?)(?P<more> and \d+ more)? from "
@@ -132,6 +135,11 @@ class _Search:
         self.sides: dict[int, Disk] = {}
         self.sure: set[int] = set()
         self._choose_sides()
+        self.outlines: dict[Path, Outline] = {}
+        self.past: set[Path] = set()
+        """The disks whose history the side of their group continues."""
+        self.twins: dict[Path, list[Disk]] = {}
+        """For a disk that is replayed, those that need not be."""
 
     def _at_home(self, disks: Sequence[Disk], scope: Scope) -> list[Disk]:
         """Of several directories of one peer, the first one with the peer's name is in use, however old it is. That is a
@@ -205,9 +213,17 @@ class _Search:
     def run(self, progress: Progress) -> LostWrites:
         """Read the cluster's side last: running peers go on meanwhile."""
         logs = sorted(self.logs.values(), key=lambda log: self._is_side(log.disk))
+        shards = next(filter(None, (AtHand(log.disk.place).shards for log in reversed(logs))), None)
         for done, log in enumerate(logs):
-            progress(done, len(logs))
-            self._read(log)
+            progress(done, 2 * len(logs))
+            if found := outline_of(log.disk.place, shards):
+                self.outlines[log.disk.place] = found
+        self.past = {log.disk.place for log in logs if self._is_past(log)}
+        suspect = self._suspect_shards()
+        for done, log in enumerate(self._without_twins(logs), len(logs)):
+            progress(done, 2 * len(logs))
+            if suspect is None or suspect & shards_in(self.outlines[log.disk.place]):
+                self._read(log, shards, suspect)
         lost, kept = _Pile(self, "lost"), _Pile(self, "kept")
         unserved = []
         for shard, group in groupby(sorted(self.ledger.stretches, key=_shard), key=_shard):
@@ -215,30 +231,125 @@ class _Search:
                 unserved.append(shard)
         if unserved:
             self.limits.append(f"no group at hand serves {named('shard', unserved)}, so nothing there was compared")
-        self.limits += [*lost.doubts(), *self._rollbacks({write.gid for write in lost})]
+        self.limits += [*lost.doubts(), *self._unreplayed(), *self._rollbacks({write.gid for write in lost})]
         return LostWrites(lost, kept, tuple(dict.fromkeys(self.limits)))
 
     def _is_side(self, disk: Disk) -> bool:
         return any(disk is side for side in self.sides.values())
 
-    def _is_member(self, stretch: Stretch) -> bool:
-        group = None if stretch.gid in self.retired else self.members.groups.get(stretch.gid)
-        return group is not None and any(disk is stretch.disk for disk in group.disks)
+    def _is_member(self, one: Stretch | Log) -> bool:
+        group = None if _gid(one.disk) in self.retired else self.members.groups.get(_gid(one.disk))
+        return group is not None and any(disk is one.disk for disk in group.disks)
 
-    def _read(self, log: Log) -> None:
-        disk = log.disk
-        assert disk.owner is not None
-        committed = self._commitment(disk.owner.gid).through(log.shape)
+    def _is_past(self, log: Log) -> bool:
+        """Shared entries prove it. A peer that has left or lagged for long shares none. Then its writes can be lost only
+        if the group was put back to older disks, and a member's journal can rule that out."""
+        side = self.sides.get(_gid(log.disk))
+        if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
+            return False
+        if side is log.disk:
+            return True
+        ours, present = self.outlines[log.disk.place], self.logs[side.place]
+        if contradict(log, present):
+            return False
+        through = min(self._committed(log), ours.last) if self._is_member(log) else ours.last
+        if (proved := ours.leads_to(self.outlines[side.place], through)) is not None:
+            return proved
+        peer, incarnation = log.shape.peer, log.shape.incarnation
+        has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
+        return (has_left or self._is_member(log)) and any(
+            ran_through(other.facts.journal, ours.time_ms)
+            for other in self.members.groups[_gid(side)].logs
+            if other.shape.commit > ours.last and not contradict(other, present)
+        )
+
+    def _is_repaired(self, shard: int) -> bool:
+        """Whether the shard may have gone on from an older copy."""
+        return self.stage is None or bool(self.stage.epoch) or any(self._recoveries(shard))
+
+    def _suspect_shards(self) -> set[int] | None:
+        """Those to replay. None means all."""
+        if self.outlines.keys() != self.logs.keys():
+            return None
+        disks = [
+            Outlined(_gid(log.disk), self.outlines[place], self._is_side(log.disk), place in self.past)
+            for place, log in self.logs.items()
+        ]
+        return suspect_shards(disks).union(*(filter(self._is_repaired, shards_in(one.outline)) for one in disks))
+
+    def _without_twins(self, logs: list[Log]) -> list[Log]:
+        """The peers of a group mostly end with the same entry. Then the one that reaches back furthest tells all."""
+        kept = [log for log in logs if self._is_side(log.disk) or log.disk.place not in self.outlines]
+        others = (log for log in logs if all(log is not one for one in kept))
+        for log in sorted(others, key=lambda log: self.outlines[log.disk.place].replays_from):
+            if twin := next((one for one in kept if self._tells_all_of(one, log)), None):
+                self.twins.setdefault(twin.disk.place, []).append(log.disk)
+            else:
+                kept.append(log)
+        return [log for log in logs if any(log is one for one in kept)]
+
+    def _tells_all_of(self, one: Log, other: Log) -> bool:
+        ours, theirs = self.outlines.get(one.disk.place), self.outlines[other.disk.place]
+        alike = {(_gid(log.disk), log.shape.last, self._is_member(log), self._committed(log)) for log in (one, other)}
+        if ours is None or len(alike) > 1 or theirs.has_exports:
+            return False
+        reaches = ours.first <= theirs.first and ours.replays_from <= theirs.replays_from
+        return reaches and bool(theirs.leads_to(ours, theirs.last))
+
+    def holders(self, stretch: Stretch) -> list[str]:
+        """The labels of the disks that have a stretch."""
+        end = LAST if stretch.end.how == "held" else self.ledger.point(stretch, LAST).at
+        twins = (disk for disk in self.twins.get(stretch.disk.place, ()) if self.outlines[disk.place].first <= end)
+        return [disk.label for disk in (stretch.disk, *twins)]
+
+    def _unreplayed(self) -> Iterator[str]:
+        """A limit for writes that no disk can replay, unless their shard has left in an ordinary move."""
+        for span in self.ledger.unreplayed:
+            stretches = [one for one in self.ledger.stretches if one.shard == span.shard]
+            if any(
+                (one.gid, one.end.num) == (span.gid, span.num)
+                and one.end.how != "gap"
+                and self.ledger.point(one, LAST).at >= span.last
+                for one in stretches
+            ):
+                continue
+            went_back = bool(stretches) and all(one.end.num < span.num for one in stretches if self._is_side(one.disk))
+            recovered = any(count > first_count(span.num) for count in self._recoveries(span.shard))
+            is_off = span.disk.place not in self.past and span.gid not in self.retired
+            if span.revoked or went_back or recovered or is_off:
+                log = command("shardkv inspect log", span.disk.place, "--shard", str(span.shard))
+                yield (
+                    f"{span.disk.label} has writes to shard {span.shard} in entries {span.first}..{span.last} that may be "
+                    f"lost. They cannot be replayed, because the state before them is gone: see `{log}`"
+                )
+
+    def _was_handed_on(self, stretch: Stretch) -> bool:
+        """Whether its group went on from it as the shard's owner, and no repair has taken the shard back since."""
+        controllers = self.members.groups.get(0, Group(0, ())).disks
+        owned = {(num, shard, gid) for disk in controllers if disk.facts for num, shard, _, gid in disk.facts.changes}
+        return (
+            stretch.disk.place in self.past
+            and not self._is_repaired(stretch.shard)
+            and (stretch.end.brought_by, stretch.shard, stretch.gid) in owned
+        )
+
+    def _committed(self, log: Log) -> int:
+        disk, committed = log.disk, self._commitment(_gid(log.disk)).through(log.shape)
         if self._is_side(disk) and disk.later and disk.later.shape:
             committed = max(committed, disk.later.shape.commit)
+        return committed
+
+    def _read(self, log: Log, shards: int | None, only: set[int] | None) -> None:
+        disk = log.disk
         try:
-            answer = ask("writes", disk.place, **AtHand(disk.place).options(None))
-            damage = self.ledger.add(disk, disk.owner.gid, committed, answer)
+            answer = ask("writes", disk.place, shards=shards, only=None if only is None else sorted(only))
+            rows = (row for some in answer for row in some["batch"])
+            damage = self.ledger.add(disk, _gid(disk), self._committed(log), rows)
         except Unreadable as error:
             damage = [error.why]
         self.limits += [f"{disk.label}: {text}" for text in damage]
         if damage and self._is_side(disk):
-            self.sure.discard(disk.owner.gid)
+            self.sure.discard(_gid(disk))
 
     def _commitment(self, gid: int) -> Commitment:
         return Commitment(log.shape for log in self.logs.values() if log.disk.owner and log.disk.owner.gid == gid)
@@ -260,7 +371,9 @@ class _Search:
             one = branch.stretch
             is_stale = self._is_side(one.disk) and one.end.how == "held" and not one.end.frozen
             again = any(has_jumped(branch.last.changes, count) and has_jumped(count, now) for count in starts)
-            lost.add(branch, doubtful=branch.jumped or is_stale or not self._is_member(one), again=again)
+            is_stranger = not self._is_member(one) and one.disk.place not in self.past
+            doubtful = is_stale or is_stranger or (branch.jumped and not self._was_handed_on(one))
+            lost.add(branch, doubtful=doubtful, again=again)
             if (branch.is_off or one.gid in self.retired or self._lacks(branch)) and any(
                 self.ledger.keys((one, max(one.committed, branch.cut) + 1, LAST))
             ):
@@ -312,6 +425,11 @@ class _Search:
                 there = [one for one in self.ledger.stretches if (one.gid, one.shard) == (stretch.gid, stretch.shard)]
                 return Origin(num, last.index, 0, any(self.logs[one.disk.place].shape.last == last for one in there))
         return None
+
+
+def _gid(disk: Disk) -> int:
+    assert disk.owner is not None
+    return disk.owner.gid
 
 
 def _shard(stretch: Stretch) -> int:
@@ -367,14 +485,17 @@ class _Pile(Collection[LostWrite]):
     def doubts(self) -> Iterator[str]:
         """A limit for each disk with keys that could not be decided."""
         counts: Counter[str] = Counter()
+        examples: dict[str, bytes] = {}
         for key, said in self._by_key():
             unsure = {branch.stretch.disk.label for branch, word in said if word == UNSURE}
             if unsure and not any(self._write(key, [one]) for one in said if one[1] != UNSURE):
                 counts.update(unsure)
+                examples = dict.fromkeys(unsure, key) | examples
         for label, count in sorted(counts.items()):
             yield (
-                f"{label} differs from the cluster in {counted(count, 'more key')}: the logs do not reach back far enough to "
-                "tell whether they were lost or written later"
+                f"{label} differs from the cluster in {counted(count, 'more key' if self else 'key')}, such as "
+                f"{quoted(examples[label])}. The logs do not reach back far enough to tell whether its values were lost or "
+                "overwritten later: compare them with `shardkv inspect get`"
             )
 
     def _by_key(self) -> Iterator[tuple[bytes, list[tuple[Branch, str]]]]:
@@ -417,7 +538,7 @@ class _Pile(Collection[LostWrite]):
         if since == "no" and branch.line.owner.gid not in self._search.sure:
             since = "unknown"
         expires_ms = cell.expires_ms - stretch.end.ahead_ms if cell.expires_ms else None
-        peers = tuple(sorted({branch.stretch.disk.label for branch, _ in said}))
+        peers = tuple(sorted({label for branch, _ in said for label in self._search.holders(branch.stretch)}))
         written = cell.value, expires_ms, cell.author, cell.time_ms, since
         return LostWrite(key, *written, now.value, now.version, stretch.shard, stretch.gid, peers)
 

@@ -267,10 +267,10 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int) -> Itera
                 yield step
         elif step.entry.id.index > last:
             return
-        else:
-            found = outcomes_of(step)
-            if step.entry.id.index >= first:
-                yield step.entry, found
+        elif step.entry.id.index >= first:
+            yield step.entry, outcomes_of(step)
+        elif step.player is not None:
+            step.player.play(step.entry)
 
 
 class _Writer:

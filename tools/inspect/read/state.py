@@ -119,6 +119,13 @@ class Player:
         self._sessions.settle()
         return reply
 
+    def do_all(self, operations: Sequence[Operation]) -> None:
+        """`do` for each, without their replies. It is faster, because records and sessions are written only once."""
+        at = AppliedAt(self.at, self._time_ms, self._level)
+        for operation in operations:
+            self._sessions.apply(operation, at)
+        self._sessions.settle()
+
     def settle(self) -> None:
         """Limit the memory that is used. Call it between entries. Raises `StoreError` if there is too much and no
         `spill`."""
@@ -135,8 +142,7 @@ class Player:
 
     def play(self, entry: Entry) -> None:
         """Apply the next entry."""
-        for operation in self.go_to(entry):
-            self.do(operation)
+        self.do_all(self.go_to(entry))
         self.settle()
 
     def catch_up(self, log: ReadTxn | None, last: int | None = None) -> Iterator[Entry]:

@@ -15,6 +15,7 @@ from shardkv.machine.shards import ShardRecord, State, brought_by, scope_of
 from shardkv.protocol import (
     Command,
     Delete,
+    DeleteShard,
     DeleteStep,
     ExpiryStep,
     GetStep,
@@ -27,6 +28,7 @@ from shardkv.protocol import (
     Transact,
     keys_of,
 )
+from shardkv.raftlog.machine import Operation
 from shardkv.raftlog.types import Entry
 from shardkv.store.records import prefix_stop
 from shardkv.tools.inspect.read.describe import decoded_operation
@@ -41,10 +43,25 @@ from shardkv.tools.inspect.words import Row
 PAGE_BYTES = 1 << 20
 """An object with rows ends after about so many bytes."""
 
+_OBJECT_BYTES = 256
 _WHOLE = (State.SERVING, State.FROZEN)
 
 
-def writes(directory: Path, shards: int | None) -> Iterator[Row]:
+def writes(directory: Path, shards: int | None, only: list[int] | None = None) -> Iterator[Row]:
+    """The objects of `_stretches`, many at a time as {batch}. `only` limits them to these shards."""
+    batch, size = [], 0
+    for row in _stretches(directory, shards, None if only is None else set(only)):
+        batch.append(row)
+        size += _OBJECT_BYTES * (1 + len(row.get("hints", ()))) + sum(
+            len(one[2] or "") + _OBJECT_BYTES for one in row.get("rows", ())
+        )
+        if size > PAGE_BYTES:
+            yield {"batch": batch}
+            batch, size = [], 0
+    yield {"batch": batch}
+
+
+def _stretches(directory: Path, shards: int | None, only: set[int] | None) -> Iterator[Row]:
     """The stretches of a shard group's peer, with its whole log applied. An object with `shard` is one of:
 
     * {begin, installed}: a stretch begins at this point. A point is [index, changes, hash, removed].
@@ -54,13 +71,13 @@ def writes(directory: Path, shards: int | None) -> Iterator[Row]:
     * {spared}: an operation has asked to delete these keys, and has not done it.
     * {end}: the stretch ends. It has the fields of `ask.ledger.End`.
 
-    An entry gives {index, digest} instead. If the state before it is gone, it also has `time_ms` and `hints`: see `_hints`.
+    An entry gives {index, digest} instead. If the state before it is gone, it also has `time_ms`, `_hints` and `_left`.
 
     The last one is {damage}: the limits of `Past`, if damage is among them. Raises `StoreError`.
     """
     with open_peer(directory) as peer:
         past = Past(peer, shard_count(peer, shards))
-        stretches = _Stretches(directory)
+        stretches = _Stretches(directory, only)
         for step in past.walk():
             if isinstance(step, Player):
                 yield from stretches.go_on_from(step)
@@ -69,7 +86,7 @@ def writes(directory: Path, shards: int | None) -> Iterator[Row]:
             elif step.player is None:
                 yield from stretches.end_all("gap")
                 hints = list(_hints(step.entry, step.later.machine.shard_count(step.later.state), directory))
-                yield _entry(step.entry) | {"time_ms": step.entry.time_ms, "hints": hints}
+                yield _entry(step.entry) | {"time_ms": step.entry.time_ms, "hints": hints, "left": _left(step.entry)}
             else:
                 yield _entry(step.entry)
                 yield from stretches.played(step.player, step.entry)
@@ -101,6 +118,12 @@ def _hints(entry: Entry, shards: int, directory: Path) -> Iterator[list[object]]
                 yield [shard_for(command, shards), key.hex(), None, name, crc, token_name(operation.token, directory)]
 
 
+def _left(entry: Entry) -> list[list[object]]:
+    """The shards that an entry may have deleted, as [shard, num, whether it was revoked]."""
+    commands = (one.command for one in operations_of(entry))
+    return [[one.shard, one.num, isinstance(one, Revoke)] for one in commands if isinstance(one, DeleteShard | Revoke)]
+
+
 def _may_write(command: KeyCommand) -> dict[bytes, bytes | None]:
     if not isinstance(command, Transact):
         return {command.key: command.value if isinstance(command, Put) and command.version is None else None}
@@ -122,8 +145,8 @@ def _to_delete(command: Command | None) -> set[str]:
 class _Stretches:
     """Those that have begun and not ended, each with the last record of its shard."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, only: set[int] | None) -> None:
+        self._directory, self._only = directory, only
         self._open: dict[int, ShardRecord] = {}
 
     def go_on_from(self, player: Player) -> Iterator[Row]:
@@ -141,9 +164,16 @@ class _Stretches:
     def played(self, player: Player, entry: Entry) -> Iterator[Row]:
         """Apply an entry. A write is what changes a row, so a duplicate or a put whose condition fails is none."""
         count = player.machine.shard_count(player.view)
+        others: list[Operation] = []  # they are applied too, because all shards share the budget of an EXPIRE
         for operation in player.go_to(entry):
             command = decoded_operation(operation).command
             named = None if command is None else shard_for(command, count)
+            if named is not None and self._only is not None and named not in self._only:
+                others.append(operation)
+                continue
+            if others:
+                player.do_all(others)
+                others = []
             before = self._rows(player, named, command)
             player.do(operation)
             for shard in list(self._open) if named is None else [named] if named < count else []:
@@ -162,6 +192,7 @@ class _Stretches:
                         yield {"shard": shard, "point": point, "rows": rows, "time_ms": entry.time_ms, "by": by}
                     if spared := _to_delete(command) - {row[0] for row in rows}:
                         yield {"shard": shard, "spared": sorted(spared)}
+        player.do_all(others)
         player.settle()
 
     def _rows(
@@ -175,6 +206,8 @@ class _Stretches:
         return {key: versioned.live_row(player.view, scope, key, 0) for key in keys}
 
     def _begin(self, player: Player, shard: int, record: ShardRecord, *, installed: bool) -> Iterator[Row]:
+        if self._only is not None and shard not in self._only:
+            return
         self._open[shard] = record
         yield {"shard": shard, "begin": _point(player, record), "installed": installed}
         scope, page, size = scope_of(shard, record), [], 0
