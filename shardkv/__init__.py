@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from shardkv.client.api import Client as Client
     from shardkv.client.connecting import connect as connect
     from shardkv.client.lock import Lock as Lock
-    from shardkv.client.lock import SyncLock as SyncLock
     from shardkv.client.scan import Scan as Scan
     from shardkv.client.sync import SyncClient as SyncClient
     from shardkv.client.sync import SyncScan as SyncScan
     from shardkv.client.sync import SyncWatch as SyncWatch
     from shardkv.client.sync import connect_sync as connect_sync
+    from shardkv.client.sync_lock import SyncLock as SyncLock
     from shardkv.client.watch import Watch as Watch
     from shardkv.config import ShardConfig as ShardConfig
     from shardkv.embedded import open as open
@@ -74,7 +74,7 @@ __all__ = sorted(_HOMES)
 _HOMES |= {  # not in `__all__`: `from shardkv import *` must not replace the `Lock` that a program has from `threading`
     "Lock": "client.lock",
     "Scan": "client.scan",
-    "SyncLock": "client.lock",
+    "SyncLock": "client.sync_lock",
     "SyncScan": "client.sync",
     "SyncWatch": "client.sync",
     "Watch": "client.watch",

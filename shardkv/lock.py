@@ -1,4 +1,4 @@
-"""The public names of the locks. Their code is in `shardkv.client.lock`."""
+"""The public names of the locks. Their code is in `shardkv.client.lock` and `sync_lock`."""
 
 from shardkv.client.lock import Lock as Lock
-from shardkv.client.lock import SyncLock as SyncLock
+from shardkv.client.sync_lock import SyncLock as SyncLock

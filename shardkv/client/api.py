@@ -23,7 +23,7 @@ from shardkv.client import many
 from shardkv.client.controller_caller import router_of
 from shardkv.client.core import _DEFAULT, RELEASE_S, ClientCore
 from shardkv.client.group_caller import GroupCaller
-from shardkv.client.lock import Holds, Lock, SyncLock
+from shardkv.client.lock import Holds, Lock
 from shardkv.client.options import Options as Options
 from shardkv.client.options import Where as Where
 from shardkv.client.options import _located as _located
@@ -32,6 +32,7 @@ from shardkv.client.router import Router, SingleGroupRouter
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
 from shardkv.client.session import get_result, read_result
+from shardkv.client.sync_lock import SyncLock
 from shardkv.client.watch import Lookouts, Watch
 from shardkv.errors import KvError, LockLost, Maybe, NoKey, VersionMismatch, _advise
 from shardkv.protocol import Check, Delete, DeleteStep, GetStep, Method, Put, SetStep, Step, Transact

@@ -11,11 +11,11 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar, Unpack
 from shardkv.client.api import Client
 from shardkv.client.background import Background
 from shardkv.client.connecting import _unopened
-from shardkv.client.lock import SyncLock
 from shardkv.client.options import Options, Where, _located
 from shardkv.client.presence import PerProcess, Presence, Present
 from shardkv.client.runtime import Runtime
 from shardkv.client.scan import Scan
+from shardkv.client.sync_lock import SyncLock
 from shardkv.client.watch import Watch
 from shardkv.raftlog.net.tcp_shared import SharedRpcClient
 from shardkv.replies import Change, Row

@@ -1,0 +1,120 @@
+"""The lock of a blocking client. `shardkv.client.lock` has the protocol and its guarantees."""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+from collections.abc import Callable
+from functools import partial
+from opcode import opname
+from types import FrameType, SimpleNamespace, TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from shardkv.client.lock import Lock, _Hold
+from shardkv.client.presence import PerProcess
+from shardkv.errors import LockLost
+from shardkv.protocol import Check
+
+
+class _Exit:
+    """`SyncLock.__exit__`. Ctrl-C can come when it is entered, before its first line. But `with` fetches `lock.__exit__`
+    just before it calls `__enter__`, and drops it however the block ends. So the hold ends with that object, at the latest.
+
+    A lock must never end while its block runs. So this counts only if a `with` statement has fetched the object, and its own
+    frame drops it. Other code may fetch it for any reason, and the collector reports it before it closes a generator.
+    """
+
+    def __init__(self, function: Callable[..., None]) -> None:
+        self.__wrapped__ = function
+
+    def __call__(self, *arguments: Any, **options: Any) -> None:
+        self.__wrapped__(*arguments, **options)
+
+    def __get__(self, lock: SyncLock | None, owner: type | None = None) -> Callable[..., None]:
+        if lock is None:
+            return self.__wrapped__
+        bound = partial(self.__wrapped__, lock)  # Python may take a method apart, and drop it, before it calls it
+        frame = sys._getframe().f_back
+        if frame is not None and opname[frame.f_code.co_code[frame.f_lasti]] in ("BEFORE_WITH", "LOAD_SPECIAL"):
+            lock._exits[_place(frame)] = weakref.ref(bound)
+        return bound
+
+
+def _place(frame: FrameType | None) -> tuple[int, int]:
+    """A running function and its line. A reference to the frame would keep a dropped generator alive."""
+    return id(frame), 0 if frame is None else frame.f_lineno
+
+
+class SyncLock:
+    """A `Lock` for scripts and threads: `with kv.lock("nightly", ttl=30) as lock`.
+
+    Nobody can stop a thread. So look at `lock.lost` before each step that needs the lock, or call `check`. At the end of the
+    block, `LockLost` is raised if the lock was lost. Threads that share this object exclude each other, too.
+    """
+
+    def __init__(self, lock: Lock | PerProcess[Lock], finished: Callable[[Any], Any]) -> None:
+        self._locks = SimpleNamespace(latest=lock, ready=lambda: lock) if isinstance(lock, Lock) else lock
+        self._finished = finished
+        self._exits: dict[tuple[int, int], Callable[[], object]] = {}
+        """By `_place`: the `__exit__` that a `with` statement has just fetched, while that exists."""
+
+    @property
+    def _lock(self) -> Lock:
+        return self._locks.latest
+
+    @property
+    def token(self) -> int:
+        """See `Lock.token`."""
+        return self._lock.token
+
+    @property
+    def held(self) -> Check:
+        """See `Lock.held`."""
+        return self._lock.held
+
+    @property
+    def lost(self) -> bool:
+        """See `Lock.lost`."""
+        return self._lock.lost
+
+    def check(self) -> None:
+        """Raise `LockLost` if the lock is lost."""
+        if self.lost:
+            raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
+
+    def __enter__(self) -> Self:
+        place = _place(sys._getframe().f_back)
+        fetched = self._exits.pop(place, lambda: None)
+        holds: list[_Hold] = []
+
+        def on_drop(hold: _Hold, _: object) -> None:
+            if id(sys._getframe().f_back) == place[0]:
+                hold.end(with_turn=True)
+
+        def on_hold(hold: _Hold) -> None:
+            holds.append(hold)
+            hold.keeps = self._locks
+            if fetched() is not None:
+                hold.guard = weakref.ref(fetched(), partial(on_drop, hold))
+
+        try:
+            self._finished(self._locks.ready()._enter(in_block=True, on_hold=on_hold))
+        except BaseException:  # tidy: Ctrl-C may come when the lock is held already
+            for hold in holds:
+                hold.end(with_turn=True)
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        hold, lost = self._lock._hold, self.lost
+        assert hold is not None
+        if hold.process == os.getpid():  # a forked process leaves the lock to its parent
+            self._finished(self._lock._leave(hold, with_turn=True))
+        if lost and kind is None:
+            raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
+
+    if not TYPE_CHECKING:
+        __exit__ = _Exit(__exit__)
