@@ -95,3 +95,7 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         if name not in _HOMES:
             raise AttributeError(f"module 'shardkv' has no attribute {name!r}")
         return getattr(import_module(f"shardkv.{_HOMES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        """The public names, loaded or not, for tab completion and `help`."""
+        return [*_HOMES, "txn", *(name for name in globals() if name.startswith("__"))]

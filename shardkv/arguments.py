@@ -56,8 +56,10 @@ def ttl_ms(ttl: Any) -> int | None:
     if ttl is None:
         return None
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
-    if type(seconds) not in (int, float) or not 0 < seconds <= MAX_TTL_MS / 1000:
+    if type(seconds) not in (int, float) or not seconds > 0:
         raise TypeError(f"a ttl must be a positive number of seconds, a positive timedelta or None, not {ttl!r:.60}")
+    if seconds > MAX_TTL_MS / 1000:
+        raise TypeError(f"a ttl must be at most {MAX_TTL_MS // 1000:,} seconds, not {ttl!r:.60}; None means no expiry")
     return max(1, round(float(seconds) * 1000))
 
 
@@ -106,7 +108,8 @@ def _plain(what: str, given: Any) -> bytes:
         return bytes(given)
     if isinstance(given, bytearray | memoryview):
         return bytes(given)
-    raise TypeError(f"a {what} must be {'str or ' if what == 'key' else ''}bytes, not {given!r:.60}")
+    hint = ": use its .encode()" if isinstance(given, str) else ""
+    raise TypeError(f"a {what} must be {'str or ' if what == 'key' else ''}bytes, not {given!r:.60}{hint}")
 
 
 def _checked(check: Any, raw: bytes) -> bytes:

@@ -46,3 +46,7 @@ if not TYPE_CHECKING:  # or a type checker would accept any name
         if name not in _NAMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return getattr(import_module("shardkv.client.options" if name == "Options" else "shardkv"), name)
+
+    def __dir__() -> list[str]:
+        """The public names, loaded or not, for tab completion."""
+        return [*_NAMES, *(name for name in globals() if name.startswith("__"))]

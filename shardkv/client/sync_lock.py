@@ -83,28 +83,45 @@ class SyncLock:
         if self.lost:
             raise LockLost(f"the lock {self._lock._key!r:.60} was lost")
 
-    def __enter__(self) -> Self:
-        place = _place(sys._getframe().f_back)
-        fetched = self._exits.pop(place, lambda: None)
-        holds: list[_Hold] = []
+    def acquire(self) -> bool:
+        """Wait for the lock, and return True as `threading.Lock` does. At the deadline given to `kv.lock`, raises `LockHeld`
+        if somebody else has it, and otherwise `Unavailable`. Threads that call this need an object each, like tasks."""
+        self._enter(in_block=False)
+        return True
 
-        def on_drop(hold: _Hold, _: object) -> None:
-            if id(sys._getframe().f_back) == place[0]:
-                hold.end(with_turn=True)
+    def release(self) -> None:
+        """Give the lock back. Does nothing if it is not held: call `check` first to learn whether it was lost."""
+        hold = self._lock._hold
+        if hold is not None and hold.process == os.getpid():  # a forked process leaves the lock to its parent
+            self._finished(self._lock._leave(hold, with_turn=not hold.in_block))
+
+    def _enter(self, *, in_block: bool, guard: Callable[[_Hold], object] = lambda hold: None) -> Self:
+        holds: list[_Hold] = []
 
         def on_hold(hold: _Hold) -> None:
             holds.append(hold)
-            hold.keeps = self._locks
-            if fetched() is not None:
-                hold.guard = weakref.ref(fetched(), partial(on_drop, hold))
+            hold.keeps, hold.guard = self._locks, guard(hold)
 
         try:
-            self._finished(self._locks.ready()._enter(in_block=True, on_hold=on_hold))
+            self._finished(self._locks.ready()._enter(in_block=in_block, on_hold=on_hold))
         except BaseException:  # tidy: Ctrl-C may come when the lock is held already
             for hold in holds:
                 hold.end(with_turn=True)
             raise
         return self
+
+    def __enter__(self) -> Self:
+        place = _place(sys._getframe().f_back)
+        fetched = self._exits.pop(place, lambda: None)
+
+        def on_drop(hold: _Hold, _: object) -> None:
+            if id(sys._getframe().f_back) == place[0]:
+                hold.end(with_turn=True)
+
+        def guard(hold: _Hold) -> object:
+            return None if fetched() is None else weakref.ref(fetched(), partial(on_drop, hold))
+
+        return self._enter(in_block=True, guard=guard)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -22,7 +22,7 @@ CALLS: list[tuple[str, tuple[Any, ...], dict[str, Any], Any]] = [
     ("get", ("absent",), {"default": None}, None),
     ("get", ("absent",), {}, shardkv.NoKey("no such key: 'absent'")),
     ("put", ("k", b"x", 1), {}, shardkv.VersionMismatch(2)),
-    ("put", ("k", "text"), {}, TypeError("a value must be bytes, not 'text'")),
+    ("put", ("k", "text"), {}, TypeError("a value must be bytes, not 'text': use its .encode()")),
     ("put_many", ({"a": b"1", "b": b"2"},), {}, {"a": 1, "b": 1}),
     ("get_many", (iter(["a", "b"]),), {}, {"a": (b"1", 1), "b": (b"2", 1)}),
     ("scan", (), {"prefix": "b"}, [shardkv.Row(b"b", b"2", 1)]),
