@@ -69,7 +69,10 @@ OTHERS_S = 5.0
 AT_WORK_S = 0.2
 """... at most this often, whenever a request of that size is answered, or long messages move to a peer."""
 UNKNOWN_TOKEN = "this cluster does not know the token (SHARDKV_TOKEN, or admin.token in the cluster's directory)"
-NO_TOKEN = "this cluster wants a token: set SHARDKV_TOKEN to one that `shardkv token add` has made"
+NO_TOKEN = (
+    "this cluster wants a token: set SHARDKV_TOKEN. The first token is in the file admin.token in the cluster's directory, "
+    "and `shardkv token add` creates more"
+)
 
 
 class _Pass:

@@ -92,7 +92,7 @@ def up(
 
     with one_line_errors():
         settings |= _fitting_settings(folder)
-        _advise(folder, redis, settings["shards"])
+        _advise(folder, redis, settings["shards"], source)
 
     async def work(cluster: Any) -> None:
         with _keys_in(source, folder, settings["shards"]) as keys:
@@ -139,7 +139,7 @@ async def _up(cluster: Any, layout: Any) -> tuple[Any, list[str]]:
     return report, [] if is_new else await left(is_up=True)
 
 
-def _advise(folder: Path, redis: int, shards: int) -> None:
+def _advise(folder: Path, redis: int, shards: int, source: Path | None) -> None:
     """Say what may not be meant, before anything is made."""
     from shardkv.tools.cluster.files.claim import other_files, refuse_other_data
     from shardkv.tools.cluster.files.settings import read_manifest
@@ -152,6 +152,13 @@ def _advise(folder: Path, redis: int, shards: int) -> None:
                 f"{folder} has other files, such as {others[0]!r:.60}: they stay, and the cluster's are put beside them"
             )
     count = shards if manifest is None else manifest.shards
+    if source is not None and source.is_dir() and manifest is None and count > 1:
+        one_shard = shell.command("shardkv up", from_=source, groups=1, shards=1)
+        warn(
+            f"{source} has one shard, and the cluster will have {count}. A transaction across keys, or a write with lock=, "
+            f"then needs its keys in one shard: give them the same hash tag, as in {{user7}}:name. To keep a single shard, "
+            f"use `{one_shard}` with a new --dir"
+        )
     if redis and count > 1 and not _given("shards") and (manifest is None or not manifest.redis):
         warn(
             f"the cluster has {count} shards, and MULTI and MSET work only on keys of one shard: give such keys the same "

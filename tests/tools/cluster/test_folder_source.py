@@ -153,6 +153,7 @@ async def test_a_key_does_not_live_longer_because_its_folder_was_closed(
     assert box.get(b"session") == [Code.NO_KEY]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 12])
 def test_keys_are_sorted_only_if_needed_and_on_the_disk_of_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shards: int
@@ -238,3 +239,23 @@ def test_a_command_that_does_not_start_has_the_exit_codes_of_a_shell(copied: Cop
     ):
         process = started("lock", "job", "--dir", str(copied.folder), "--", command)
         assert outcome(process) == (code, f"shardkv: {command}: {why}\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", [1, 12])
+def test_several_shards_are_announced_before_anything_is_made(tmp_path: Path, shards: int) -> None:
+    """The source is empty, so the command ends right after its advice."""
+    (tmp_path / "notes").mkdir()
+    words = [
+        "up",
+        "--detach",
+        "--groups=1",
+        "--from",
+        tmp_path / "notes",
+        "--dir",
+        tmp_path / "new",
+        f"--shards={shards}",
+    ]
+    done = subprocess.run([*SHARDKV, *words], capture_output=True, text=True, timeout=LIMIT_S)
+    assert done.returncode and not (tmp_path / "new/cluster.toml").exists()
+    assert ("transaction" in done.stderr and "--shards 1`" in done.stderr) == (shards > 1)
