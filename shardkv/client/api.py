@@ -288,20 +288,27 @@ class Client(ClientCore):
         `get_many`.
 
         With `check=True` it returns only if all keys were written. Otherwise it raises `Unavailable` or `Refused` if none
-        was, and `Maybe` if some were or may have been.
+        was, and `Maybe` if some were or may have been. Without `check`, a failure logs one warning to the logger `shardkv`.
         """
         lasts_ms = ttl_ms(ttl)
         if type(values) is not dict and hasattr(values, "items"):  # it may be no mapping, such as a Series of pandas
             values = dict(values.items())
         puts = many.Puts(list(values), [*map(key_bytes, values)], [*map(value_bytes, values.values())])
-        try:
-            found = await many.put_many(self, puts, lasts_ms, self._deadline(deadline_s), check=check)
-        except Maybe as unknown:
-            _advise(unknown)
-            raise
-        for outcome in () if check else found.values():
-            if isinstance(outcome, Maybe):
-                _advise(outcome)
+        found = await many.put_many(self, puts, lasts_ms, self._deadline(deadline_s))
+        many.report_failures("put_many", found, check=check)
+        return found
+
+    async def delete_many(
+        self, keys: Iterable[K], *, check: bool = False, deadline_s: float | None = _DEFAULT
+    ) -> dict[K, int | KvError]:
+        """Delete many keys, in batches. For each key, returns the version that it had, 0 if it was missing, or a `KvError`.
+        Some keys may be deleted and others not. `check` and the deadlines are as in `put_many`."""
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"delete_many needs a list of keys, not the one key {keys!r:.60}")
+        wanted = {key: key_bytes(key) for key in keys}
+        done = await many.write_many(self, dict.fromkeys(wanted.values(), b""), DeleteStep, self._deadline(deadline_s))
+        found = {key: done[raw] for key, raw in wanted.items()}
+        many.report_failures("delete_many", found, check=check)
         return found
 
     def scan(

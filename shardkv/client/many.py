@@ -1,6 +1,6 @@
-"""`get_many` and `put_many`: many keys in one request, and a result or an error for each.
+"""`get_many`, `put_many` and `delete_many`: many keys in one request, and a result or an error for each.
 
-The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of puts is a transaction in one
+The keys are divided into *batches*. A batch of gets is a GET_MANY to one group. A batch of writes is a transaction in one
 shard, so it takes effect once, like any write. Peers of all levels know both. A batch of one key is a plain get or put.
 
 Each group has its own tasks, so a silent one holds up no other. If all batches can leave at once, the caller makes their
@@ -33,10 +33,10 @@ from shardkv.client.runtime import Runtime
 from shardkv.client.session import encoded, get_result, read_result
 from shardkv.codes import Code
 from shardkv.config import shard_of
-from shardkv.errors import KvError, Maybe, NoKey, Refused, Unavailable
-from shardkv.protocol import KeyCommand, Method, Put, SetStep, Transact
+from shardkv.errors import _ADVICE, KvError, Maybe, NoKey, Refused, Unavailable, _advise
+from shardkv.protocol import KeyCommand, Method, Put, SetStep, Step, Transact
 from shardkv.put_batches import encode_puts
-from shardkv.replies import Reply, Versioned, gets_of, number_of, versions_of
+from shardkv.replies import Reply, TxnOutcome, Versioned, as_number, gets_of, number_of, outcome_of, versions_of
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -101,9 +101,7 @@ class Puts(NamedTuple, Generic[K]):
         )
 
 
-async def put_many(
-    client: Sender, puts: Puts[K], ttl_ms: int | None, limit: float | None, *, check: bool
-) -> dict[K, int | KvError]:
+async def put_many(client: Sender, puts: Puts[K], ttl_ms: int | None, limit: float | None) -> dict[K, int | KvError]:
     """See `Client.put_many`. Two spellings of a key are two puts, in their order."""
     batches = _Puts(client, limit, client._writing(limit, puts.raw, is_bulk=True))
     found: dict[K, Any] = {}
@@ -129,22 +127,44 @@ async def put_many(
         if not again:
             break
         puts = puts.only(again)
-    if check:
-        _raise_failure(found)
     return found
 
 
-def _raise_failure(found: Mapping[K, int | KvError]) -> None:
-    """`Unavailable` and `Refused` say that nothing was written, so they are raised only if that is true of all keys."""
+async def write_many(
+    client: Sender, values: dict[bytes, bytes], step: Callable[[bytes], Step] | None, limit: float | None
+) -> Mapping[bytes, int | KvError]:
+    """Do `step(key)` for each key, or else a plain put. A step is made when its batch is sent, and `values` gives its
+    size. Either all steps return a version, or each is a transaction of one such step, and gives 0 if its checks fail."""
+    keys = list(values)
+    run = client._writing(limit, keys, is_bulk=True)
+    batches = _Puts(client, limit, run) if step is None else _Steps(client, limit, run, step)
+    batches.values, batches.ttl_ms = values, None
+    return await batches.run(keys)
+
+
+def report_failures(call: str, found: Mapping[K, int | KvError], *, check: bool) -> None:
+    """If a key has failed, raise with `check`, and otherwise log a warning. `Unavailable` and `Refused` say that nothing was
+    written, so they are raised only if that is true of all keys."""
     if set(map(type, found.values())) <= {int}:
         return
     failed = {key: error for key, error in found.items() if isinstance(error, KvError)}
     key, error = next(iter(failed.items()))
     written, unknown = len(found) - len(failed), sum(isinstance(one, Maybe) for one in failed.values())
-    if not written and not unknown:
+    verb = "deleted" if call == "delete_many" else "written"
+    counts = (
+        f"of {len(found)} keys, {written} were {verb}, {unknown} may have been, and {len(failed) - unknown} were not"
+    )
+    if not check:
+        import logging  # slow to load, and rarely needed
+
+        logging.getLogger("shardkv").warning("shardkv: %s: %s (check=True would raise): %s", call, counts, error)
+        for one in failed.values():
+            if isinstance(one, Maybe):
+                _advise(one)
+    elif written or unknown:
+        raise Maybe(f"{counts}; {key!r:.60}: {error}{_ADVICE}") from error
+    else:
         raise error
-    counts = f"{written} were written, {unknown} may have been, and {len(failed) - unknown} were not"
-    raise Maybe(f"of {len(found)} keys, {counts}; {key!r:.60}: {error}") from error
 
 
 # --- batches ---------------------------------------------------------------------------------------------------------
@@ -391,6 +411,26 @@ class _Puts(_Batches[int]):
         versions = await (request.go_on() if request else self._client._send(*self._write(batch.keys), self._limit))
         self._found.update(zip(batch.keys, versions, strict=True))
         return []
+
+
+class _Steps(_Puts):
+    """The batches of `write_many`."""
+
+    def __init__(self, client: Sender, limit: float | None, run: Runner, step: Callable[[bytes], Step]) -> None:
+        super().__init__(client, limit, run)
+        self._step = step
+
+    def _write(self, keys: list[bytes]) -> tuple[KeyCommand, bytes, Callable[[Reply], list[int]]]:
+        command = Transact((), tuple(map(self._step, keys)))
+
+        def versions(reply: Reply) -> list[int]:
+            return [
+                as_number(one.results[0]) if isinstance(one, TxnOutcome) and one.held else 0
+                for one in outcome_of(command, reply).results
+            ]
+
+        is_nested = isinstance(command.steps[0], Transact)
+        return command, encoded(command), versions if is_nested else partial(versions_of, len(keys))
 
 
 class _Gets(_Batches[Versioned | None]):

@@ -157,6 +157,7 @@ class SyncClient:
     txn = _blocking(Client.txn)
     get_many = _blocking(Client.get_many)
     put_many = _blocking(Client.put_many)
+    delete_many = _blocking(Client.delete_many)
     scan = _iterated(Client.scan, SyncScan)
     watch = _iterated(Client.watch, SyncWatch)
     lock = _iterated(Client.lock, lambda lock: SyncLock(lock, _finished))

@@ -10,6 +10,7 @@ from typing import Any
 
 import trio
 
+from shardkv.client import many
 from shardkv.client.api import Client
 from shardkv.codes import Code
 from shardkv.config import MAX_NUM
@@ -238,7 +239,8 @@ class SwarmClient:
         values = {key: value_of(self.shape, f"{self.name}/{key.decode()}", self.ops) for key in keys}
         now = trio.current_time()
         numbers = {key: self.history.begin(self.name, "put", key, now, value=values[key], version=None) for key in keys}
-        for key, found in (await self.client.put_many(values, deadline_s=self.shape.deadline_s)).items():
+        puts = many.Puts([*values], [*values], [*values.values()])  # `Client.put_many` would log each expected failure
+        for key, found in (await many.put_many(self.client, puts, None, self.shape.deadline_s)).items():
             if isinstance(found, Maybe):
                 self._end(numbers[key], "maybe")
             elif isinstance(found, Unavailable | Refused):

@@ -266,3 +266,34 @@ def test_both_calls_follow_shards_that_move() -> None:
         assert set((await reader.get_many(values)).values()) == {(b"v", 7)}, "its configuration is outdated"
 
     play(body)
+
+
+def test_delete_many_uses_few_requests_and_takes_effect_once() -> None:
+    async def body(server: Server, kv: Client) -> None:
+        versions = await kv.put_many(values_of(1000) | {b"big%d" % n: bytes(MAX_VALUE_BYTES) for n in range(5)})
+        await kv.put("stays", b"")
+        before, lost = kv.requests_sent, ["lost"]
+        server.instead = lambda request: lost.pop() if lost and request.method == Method.WRITE else None
+        assert await kv.delete_many([*versions, "k1", "missing"], check=True) == {**versions, "k1": 1, "missing": 0}
+        assert not lost and kv.requests_sent - before < 50
+        assert [row.key async for row in kv.scan()] == [b"stays"]
+        with pytest.raises(TypeError, match="not the one key"):
+            await kv.delete_many("stays")
+
+    alone(body)
+
+
+@pytest.mark.parametrize("name", ["put_many", "delete_many"])
+def test_a_partial_failure_is_logged_once_unless_it_is_raised(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    async def body(server: Server, kv: Client) -> None:
+        call, refusal = getattr(kv, name), error(Code.REFUSED, "not this one")
+        await call(values_of(9))
+        server.instead = lambda asked: refusal if asked.method == Method.WRITE and b"k3" in keys_in(asked) else None
+        with pytest.raises(Maybe, match="of 9 keys, 8 were"):
+            await call(values_of(9), check=True)
+        assert not caplog.records
+        assert isinstance((await call(values_of(9)))[b"k3"], Refused)
+        (message,) = caplog.messages
+        assert f"{name}: of 9 keys, 8 were" in message and "not this one" in message
+
+    alone(body, sessions=False)
