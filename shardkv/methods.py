@@ -191,7 +191,8 @@ _WATCH = each(
     checked_shard, _key, typed(bool, "`exact`"), optional(number(0, (1 << 64) - 1, "the position of a watch"))
 )
 _LOCK_TURN = each(_key, _ticket, number(0, len(Turn) - 1, "`what`"), number(0, MAX_INT - 1, "the time left, in ms,"))
-_SCAN = each(checked_shard, _bound, optional(_bound), number(1, MAX_INT - 1, "the limit of a scan"), _page_bytes)
+_RANGE = (checked_shard, _bound, optional(_bound), number(1, MAX_INT - 1, "the limit of a scan"), _page_bytes)
+_SCAN, _SCAN_EXPIRY = each(*_RANGE), each(*_RANGE, typed(bool, "`expiry`"))
 _READ_SHARD = each(checked_shard, checked_num, lambda after: checked_position(_short(after)), _page_bytes)
 _READ_LIVE = each(
     checked_shard,
@@ -208,7 +209,7 @@ _BACKUP_PAGE = each(_ticket, number(0, MAX_INT - 1, "the index of a view"), opti
 METHODS: Methods = {
     Method.GET: Row(Role.READ, Way.READ, each(_key)),
     Method.GET_MANY: Row(Role.READ, Way.READ, each(_keys)),
-    Method.SCAN: Row(Role.READ, Way.READ, _SCAN),
+    Method.SCAN: Row(Role.READ, Way.READ, lambda args: (_SCAN_EXPIRY if len(args) == 6 else _SCAN)(args)),
     Method.TTL: Row(Role.READ, Way.READ, each(_key)),
     Method.EXPIRY: Row(Role.READ, Way.READ, each(_key)),
     Method.TICK: Row(Role.READ, Way.READ, each(checked_shard)),

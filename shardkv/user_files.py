@@ -66,13 +66,34 @@ def text_lines(stream: BinaryIO, limit: int, line_limit: int) -> Iterator[str]:
         yield "".join(begun)
 
 
-def _pieces(stream: BinaryIO, limit: int) -> Iterator[str]:
+def exact_lines(stream: BinaryIO, line_limit: int) -> Iterator[str]:
+    """As `text_lines`, for data of any size in which a line break may be part of a value: each line keeps its own end."""
+    rest, number = "", 1
+    for piece in _pieces(stream, 1 << 63, translate=False):
+        if lines := io.StringIO(piece, newline="").readlines():  # the decoder never divides a CRLF
+            lines[0] = rest + lines[0]
+            if len(lines[0]) > line_limit:
+                raise BadText(f"line {number} is longer than {line_limit:,} characters")
+            rest = "" if lines[-1].endswith(("\n", "\r")) else lines.pop()
+            number += len(lines)
+            yield from lines
+    if rest:
+        yield rest
+
+
+def _line_ends(text: str) -> int:
+    return text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
+
+
+def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator[str]:
     too_large = BadText(f"larger than the limit of {_size_text(limit)} for such a file")
     if _known_size(stream) > limit:
         raise too_large
     data = stream.read(_CHUNK_BYTES)
+    while 0 < len(data) < len(codecs.BOM_UTF32) and (more := stream.read(_CHUNK_BYTES)):  # a pipe without a buffer
+        data += more
     encoding = _encoding_of(data)
-    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate=True)
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate)
     size, line = 0, 1
     while True:
         if size + len(data) > limit:
@@ -80,15 +101,15 @@ def _pieces(stream: BinaryIO, limit: int) -> Iterator[str]:
         try:
             piece = decoder.decode(data, final=not data)
         except UnicodeDecodeError as error:
-            line += error.object[: error.start].decode(encoding, "replace").count("\n")
+            line += _line_ends(error.object[: error.start].decode(encoding, "replace"))
             raise BadText(f"not {encoding[:6].upper()} text in line {line}: save it as UTF-8") from error
         if "\0" in piece:
-            line += piece.count("\n", 0, piece.index("\0"))
+            line += _line_ends(piece[: piece.index("\0")])
             raise BadText(f"not text: line {line} has a zero byte")
         yield piece if size else piece.lstrip("\ufeff")
         if not data:
             return
-        size, line = size + len(data), line + piece.count("\n")
+        size, line = size + len(data), line + _line_ends(piece)
         data = stream.read(_CHUNK_BYTES)
 
 

@@ -26,7 +26,7 @@ LAYERS = {
     ),
     "tools": (
         "common",
-        "legacy.names legacy.machine backup",
+        "legacy.names legacy.machine backup loading",
         "cluster.errors",
         "cluster.files cluster.fork_server",
         "cluster.processes cluster.remote cluster.old_keys",

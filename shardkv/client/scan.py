@@ -207,9 +207,12 @@ class Scan:
 
         async def one(shard: int) -> None:
             most = self._most_rows(merge)
-            merge.arrived[shard] = await self._client._page(shard, wanted[shard], self._stop, most, self._deadline)
+            merge.arrived[shard] = await self._read_page(shard, wanted[shard], most)
 
         await _each(wanted, one)
+
+    def _read_page(self, shard: int, start: bytes, most: int) -> Awaitable[Page]:
+        return self._client._page(shard, start, self._stop, most, self._deadline)
 
     def _most_rows(self, merge: _Merge) -> int:
         return min(merge.left or self._page_rows, self._page_rows)

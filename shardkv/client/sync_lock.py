@@ -12,9 +12,11 @@ from types import FrameType, SimpleNamespace, TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from shardkv.client.lock import Lock, _Hold
-from shardkv.client.presence import PerProcess
 from shardkv.errors import LockLost
 from shardkv.protocol import Check
+
+if TYPE_CHECKING:
+    from shardkv.client.presence import PerProcess
 
 
 class _Exit:

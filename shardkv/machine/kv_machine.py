@@ -432,8 +432,8 @@ class VersionedMachine:
                 case Method.GET_MANY:
                     return self.get_many(txn, args[0], now_ms)
                 case Method.SCAN:
-                    shard, start, stop, limit, max_bytes = args
-                    return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms)
+                    shard, start, stop, limit, max_bytes = args[:5]
+                    return self.scan(txn, shard, start, stop, limit, max_bytes, now_ms, expiry=any(args[5:]))
                 case Method.READ_SHARD:
                     return self.read_shard(txn, *args)
                 case Method.READ_LIVE:
@@ -538,7 +538,16 @@ class VersionedMachine:
         return [int(Code.OK), replies]
 
     def scan(
-        self, txn: ReadTxn, shard: int, start: bytes, stop: bytes | None, limit: int, max_bytes: int, now_ms: int = 0
+        self,
+        txn: ReadTxn,
+        shard: int,
+        start: bytes,
+        stop: bytes | None,
+        limit: int,
+        max_bytes: int,
+        now_ms: int = 0,
+        *,
+        expiry: bool = False,
     ) -> list[Any]:
         """The reply to SCAN. Raises `CodecError`."""
         shard = self.checked_shard(txn, shard)
@@ -546,7 +555,8 @@ class VersionedMachine:
         if record.state is not _SERVING:
             return wrong_group(record)
         now_ms = now_ms and now_ms + record.ahead_ms
-        return versioned.scan(txn, scope_of(shard, record), start, stop, limit, max_bytes, record.time_ms, now_ms)
+        scope, ahead_ms = scope_of(shard, record), record.ahead_ms if expiry else None
+        return versioned.scan(txn, scope, start, stop, limit, max_bytes, record.time_ms, now_ms, ahead_ms)
 
     def shard_table(self, txn: ReadTxn, *, held: bool = False) -> list[ShardStatus]:
         """The state of every shard, in order. With `held`, absent shards are left out, but for the last shard."""

@@ -583,10 +583,13 @@ def scan(
     max_bytes: int,
     time_ms: int,
     now_ms: int = 0,
+    ahead_ms: int | None = None,
 ) -> list[Any]:
     """The reply [OK, [[key, value, version] ...], more], with the rows of start <= key < stop in order. It has at
     most `limit` rows and `max_bytes` bytes, but at least one row if there is one. If the page ends at a key that has
-    expired, this key is its last row, with the value None. Raises as `live_row`."""
+    expired, this key is its last row, with the value None. Raises as `live_row`.
+
+    With the shard's `ahead_ms`, a row that expires has two more items: the ms that are left, and the group's time then."""
     rows: list[list[Any]] = []
     size = seen = 0
     limit = max(1, min(limit, MAX_PAGE_ROWS))
@@ -609,6 +612,8 @@ def scan(
                 expired = key
                 continue
             rows.append([key, value, version])
+            if expires_ms and ahead_ms is not None:
+                rows[-1] += [expires_ms - max(now_ms, time_ms), expires_ms - ahead_ms]
         expired, size = None, grown
     return [_OK, rows, False]
 

@@ -26,7 +26,7 @@ import click
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch, leaves
 from shardkv.places import DEFAULT_FOLDER, TOKEN_FILE, pid_file
 from shardkv.tools.cli.parameters import apply_rules, for_this_cluster
-from shardkv.tools.cli.streams import OutputLost, rich_console
+from shardkv.tools.cli.streams import OutputLost, allow_key, rich_console
 from shardkv.tools.common.failure import MAYBE, NEGATIVE, UNREACHABLE, USAGE, Failure, fail
 from shardkv.user_files import BadText
 
@@ -317,14 +317,29 @@ def tell(line: str) -> None:
         click.echo(f"  {line}", err=True)
 
 
-def text_fields(name: str, data: bytes) -> dict[str, str]:
-    """Bytes for JSON: `{name: text}`, or `{name_base64: ...}` if they are not UTF-8."""
-    import base64
+@contextmanager
+def status_line(*, enabled: bool = True) -> Iterator[Callable[[str], None]]:
+    """Gives a function that shows progress in one line of a terminal. The line is erased at the end."""
+
+    def show(text: str) -> None:
+        if enabled and sys.stderr.isatty():
+            click.echo(f"\r\x1b[K{text}", err=True, nl=False)
 
     try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(data).decode()}
+        yield show
+    finally:
+        show("")
+
+
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Return if the operator agrees. Otherwise the command ends."""
+    if not yes:
+        click.echo(f"{question} Type yes: ", nl=False, err=True)
+        if sys.stdin is None or sys.stdin.readline().strip().lower() != "yes":
+            fail("nothing was changed: answer yes, or use --yes", USAGE)
 
 
 def printable(data: bytes) -> str:
@@ -346,6 +361,7 @@ def raw(text: str) -> bytes:
 
 def key_of(text: str) -> str | bytes:
     """A key from an argument: as text if it is one, so that messages show it so."""
+    allow_key(text)
     return text if text.isprintable() else raw(text)
 
 

@@ -4,14 +4,17 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from shardkv.errors import KvError, Maybe
 from shardkv.tools.cli.common import (
     client_options,
+    confirm,
     json_option,
     key_of,
     known_peers,
@@ -20,17 +23,20 @@ from shardkv.tools.cli.common import (
     put_out,
     raw,
     run,
+    status_line,
     tell,
-    text_fields,
 )
-from shardkv.tools.cli.streams import OutputLost
-from shardkv.tools.common.failure import MAYBE, UNREACHABLE, USAGE, fail, warn
+from shardkv.tools.cli.streams import OutputLost, hide_token
+from shardkv.tools.common.failure import MAYBE, UNREACHABLE, USAGE, Failure, fail, warn
 
 if TYPE_CHECKING:
     from shardkv.client.api import Client, Options
+    from shardkv.replies import Row
 
 
 DEADLINE_S = 10.0
+DELETE_KEYS = 8192
+"""`delete --prefix` collects this many keys before it deletes them."""
 _VERSION = click.option(
     "--version",
     type=click.IntRange(min=0),
@@ -64,6 +70,7 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
 
         options: Options = {"deadline_s": deadline or DEADLINE_S, "cluster": known.cluster}
         if (token := known.token) is not None:
+            hide_token(token.text)
             options["token"], options["ca"] = token.text, token.ca or ""
         async with shardkv.connect(known.contacts, **options) as kv:
             return await work(kv)
@@ -71,10 +78,35 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
     return run(go, blocks=False)
 
 
+def _fields(name: str, data: bytes) -> dict[str, str]:
+    from shardkv.tools.common.json_rows import text_fields  # a plain `get` or `put` starts without it
+
+    return text_fields(name, data)
+
+
 def _confirm(as_json: bool, key: str, fields: dict[str, int], text: str) -> None:
+    report_write(as_json, {**_fields("key", raw(key)), **fields} if as_json else {}, text)
+
+
+def wall_ms() -> int:
+    """The clock of `expires_ms`."""
+    return time.time_ns() // 1_000_000
+
+
+def print_row(row: Row, as_json: bool) -> None:
+    """One line of `scan`."""
+    if as_json:
+        from shardkv.tools.common.json_rows import json_row
+
+        put_out(json_row(*row, getattr(row, "expires_ms", None)))
+    else:
+        click.echo(f"{printable(row.key)}\t{row.version}\t{printable(row.value)}")
+
+
+def report_write(as_json: bool, fields: dict[str, Any], text: str) -> None:
     """Print the result of a write. If that fails, the exit code must not say that nothing was written."""
     try:
-        put_out({**text_fields("key", raw(key)), **fields}) if as_json else click.echo(text)
+        put_out(fields) if as_json else click.echo(text)
     except OutputLost as error:
         fail(f"it was done, but {error}", MAYBE)
 
@@ -106,7 +138,7 @@ def get(key: str, folder: Path, connect: str | None, deadline: float | None, as_
     """
     value, version = with_client(folder, connect, deadline, lambda kv: kv.get(key_of(key)))
     if as_json:
-        put_out({**text_fields("key", raw(key)), **text_fields("value", value), "version": version})
+        put_out({**_fields("key", raw(key)), **_fields("value", value), "version": version})
         return
     click.echo(value, nl=sys.stdout.isatty())
 
@@ -165,21 +197,79 @@ def add(key: str, amount: int, folder: Path, connect: str | None, deadline: floa
 
 
 @click.command()
-@click.argument("key")
+@click.argument("key", required=False)
 @_VERSION
+@click.option("--prefix", help="Delete all keys that begin with this, instead of KEY. This is not atomic.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation if the prefix is empty.")
 @client_options
 def delete(
-    key: str, version: int | None, folder: Path, connect: str | None, deadline: float | None, as_json: bool
+    key: str | None,
+    version: int | None,
+    prefix: str | None,
+    yes: bool,
+    folder: Path,
+    connect: str | None,
+    deadline: float | None,
+    as_json: bool,
 ) -> None:
     """Delete KEY, and print the version that it had. If it is written again, it gets a greater version.
 
     \b
     Example: shardkv delete greeting
+             shardkv delete --prefix session/
 
-    JSON keys: key, version. Exit codes: 1 no such key or another version, 4 it may have been deleted.
+    JSON keys: key, version; with --prefix: deleted. Exit codes: 1 KEY is missing or has another version, 4 it may have been
+    deleted, or only a part of the prefix was.
     """
-    old = with_client(folder, connect, deadline, lambda kv: kv.delete(key_of(key), version))
-    _confirm(as_json, key, {"version": old}, f"deleted version {old}")
+    if key is not None and prefix is None:
+        old = with_client(folder, connect, deadline, lambda kv: kv.delete(key_of(key), version))
+        _confirm(as_json, key, {"version": old}, f"deleted version {old}")
+    elif prefix is not None and key is None and version is None:
+        confirm(f"The prefix is empty. Delete all keys in {connect or folder}?", yes=yes or prefix != "")
+        count = _delete_prefix(raw(prefix), folder, connect, deadline)
+        report_write(as_json, {"deleted": count}, f"deleted {count:,} key{'s' * (count != 1)}")
+    else:
+        raise click.UsageError("give either KEY or --prefix; --version needs KEY")
+
+
+def _delete_prefix(prefix: bytes, folder: Path, connect: str | None, deadline: float | None) -> int:
+    """Returns how many keys were deleted. A failure says that, too."""
+    from shardkv.client.many import write_many
+    from shardkv.protocol import DeleteStep
+
+    deleted = unknown = 0
+
+    async def delete_batch(kv: Client, keys: list[bytes]) -> None:
+        nonlocal deleted, unknown
+        unknown = len(keys)
+        results = (await write_many(kv, dict.fromkeys(keys, b""), DeleteStep, kv.deadline_s)).values()
+        deleted += sum(isinstance(one, int) and one > 0 for one in results)
+        unknown = sum(isinstance(one, Maybe) for one in results)
+        if error := next((one for one in results if isinstance(one, KvError)), None):
+            raise error
+        show(f"deleted {deleted:,} keys")
+
+    async def work(kv: Client) -> None:
+        keys = []
+        async for row in kv.scan(prefix=prefix):
+            keys.append(row.key)
+            if len(keys) == DELETE_KEYS:
+                await delete_batch(kv, keys)
+                keys = []
+        await delete_batch(kv, keys)
+
+    def so_far() -> str:
+        return f"{deleted:,} keys were deleted" + (f", and {unknown:,} more may have been" if unknown else "")
+
+    try:
+        with status_line() as show:
+            with_client(folder, connect, deadline, work)
+    except KeyboardInterrupt:
+        warn(f"interrupted; {so_far()}")
+        raise
+    except Failure as failure:
+        fail(f"{failure.message}; {so_far()}", MAYBE if deleted or unknown else failure.exit_code)
+    return deleted
 
 
 @click.command()
@@ -203,8 +293,11 @@ def scan(
     \b
     Example: shardkv scan --prefix user/ --limit 10
 
-    JSON keys, one object per key: key, version, value. If one is not UTF-8, it is key_base64 or value_base64.
+    JSON keys, one object per key: key, version, value. If one is not UTF-8, it is key_base64 or value_base64. A key that
+    expires also has expires_ms, in milliseconds since 1970. `shardkv load` reads these lines.
     """
+    from shardkv.client.expiry_scan import ExpiryScan
+
     if prefix is not None and (start is not None or stop is not None):
         raise click.UsageError("--prefix cannot be combined with --start and --stop")
 
@@ -215,11 +308,8 @@ def scan(
             stop=None if stop is None else raw(stop),
             limit=limit,
         )
-        async for key, value, version in rows:
-            if as_json:
-                put_out({**text_fields("key", key), "version": version, **text_fields("value", value)})
-            else:
-                click.echo(f"{printable(key)}\t{version}\t{printable(value)}")
+        async for row in ExpiryScan(kv, rows, wall_ms) if as_json else rows:
+            print_row(row, as_json)
 
     with_client(folder, connect, deadline, work)
 
@@ -252,8 +342,8 @@ def watch(key: str | None, prefix: str | None, folder: Path, connect: str | None
             if reset:
                 put_out({"reset": True}) if as_json else warn("changes were missed: the present state follows")
             elif as_json:
-                shown = {"value": None} if value is None else text_fields("value", value)
-                put_out({**text_fields("key", found), "version": version, **shown})
+                shown = {"value": None} if value is None else _fields("value", value)
+                put_out({**_fields("key", found), "version": version, **shown})
             else:
                 click.echo(f"{printable(found)}\t{version}\t{printable(value or b'')}")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,6 +11,7 @@ from shardkv.config import MAX_GID
 from shardkv.shell import command
 from shardkv.tools.cli.common import (
     client_options,
+    confirm,
     dir_option,
     json_option,
     known_peers,
@@ -20,9 +20,10 @@ from shardkv.tools.cli.common import (
     run,
     tell,
     with_cluster,
+    yes_option,
 )
 from shardkv.tools.cli.parameters import for_this_cluster
-from shardkv.tools.common.failure import UNREACHABLE, USAGE, fail
+from shardkv.tools.common.failure import UNREACHABLE, fail
 
 if TYPE_CHECKING:
     from shardkv.config import ShardConfig
@@ -35,16 +36,6 @@ LOST_WITH_THEM = (
     "Lost with the old controllers: the history of the configurations, changes that were not finished, and all tokens "
     "except admin.token. Make the tokens again with `shardkv token add`."
 )
-
-yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-
-
-def confirm(question: str, *, yes: bool) -> None:
-    """Return if the operator agrees. Otherwise the command ends."""
-    if not yes:
-        click.echo(f"{question} Type yes: ", nl=False, err=True)
-        if sys.stdin is None or sys.stdin.readline().strip().lower() != "yes":
-            fail("nothing was changed: answer yes, or use --yes", USAGE)
 
 
 @click.command()

@@ -11,8 +11,16 @@ from typing import TYPE_CHECKING
 import click
 
 from shardkv.config import MAX_GID
-from shardkv.tools.cli.common import client_options, known_peers, need_original, put_out, tell, with_cluster
-from shardkv.tools.cli.rebuild import confirm, yes_option
+from shardkv.tools.cli.common import (
+    client_options,
+    confirm,
+    known_peers,
+    need_original,
+    put_out,
+    tell,
+    with_cluster,
+    yes_option,
+)
 from shardkv.tools.common.failure import USAGE, fail
 
 if TYPE_CHECKING:

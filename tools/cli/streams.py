@@ -109,6 +109,19 @@ def _given_tokens() -> str:
     return " ".join(digits.lower() for path, digits in found if not os.path.lexists(path))
 
 
+def allow_key(argument: str) -> None:
+    """This argument is a key, such as a SHA-256, so errors may show it. It stays hidden if it is also known as a token."""
+    if isinstance(sys.stderr, _Text):
+        for digits in LIKE_A_TOKEN.findall(argument):
+            sys.stderr.secrets = sys.stderr.secrets.replace(digits.lower(), "", 1)
+
+
+def hide_token(token: str) -> None:
+    """Errors must not show this token, which may come from a file."""
+    if isinstance(sys.stderr, _Text):
+        sys.stderr.secrets += f" {token.lower()}"
+
+
 def others_may_read_output() -> bool:
     """Whether standard output is a file with the permission for all users to read it. False if standard error goes there,
     too: a warning would spoil what a program reads from that file."""

@@ -36,13 +36,34 @@ def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = No
 
 def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
     """The key, value and `expires_ms` in one line. Raises `BadText`, also for an unknown field, whose data would be lost."""
+    try:  # the usual row, in less than half the time
+        pairs, end = _DECODER.raw_decode(line)
+        count, expires_ms = len(pairs), None
+        if pairs[-1][0] == "expires_ms" and type(pairs[-1][1]) is int:
+            count, expires_ms = count - 1, pairs[-1][1]
+        (first, key), (last, value) = pairs[0], pairs[count - 1]
+        is_usual = first == "key" and (count == 2 or (count == 3 and pairs[1][0] == "version"))
+        if is_usual and end == len(line) and type(pairs) is tuple:
+            if last == "value":
+                return key.encode(), value.encode(), expires_ms
+            if last == "value_base64":
+                return key.encode(), from_base64(last, value), expires_ms
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        return _row_of(_decoded(line))
+    return _row_of(pairs if end == len(line) else _decoded(line))
+
+
+def _decoded(line: str) -> Any:
     try:
-        pairs = _DECODER.decode(line)
+        return _DECODER.decode(line)
     except json.JSONDecodeError as error:
         what = f"{error.msg.removesuffix(' at')} at column {error.colno}"
         raise BadText(f"invalid JSON ({what}); each line must be one complete object") from None
     except (ValueError, RecursionError):
         raise BadText("the JSON is nested too deeply, or has a number that is too long") from None
+
+
+def _row_of(pairs: Any) -> tuple[bytes, bytes, int | None]:
     if type(pairs) is not tuple:
         raise BadText('each line must be one object, such as {"key": "a", "value": "1"}')
     row = dict(pairs)

@@ -12,11 +12,12 @@ import pytest
 
 from shardkv.errors import Maybe, NoKey, Refused, Unavailable, VersionMismatch
 from shardkv.raftlog.net.tls import Certificate
-from shardkv.tools.cli.common import one_line_errors, printable, text_fields
+from shardkv.tools.cli.common import one_line_errors, printable
 from shardkv.tools.cli.main import cli
 from shardkv.tools.cluster.files.settings import read_manifest, read_settings, write_manifest
 from shardkv.tools.cluster.files.toml_file import SettingsError
 from shardkv.tools.common.failure import Failure
+from shardkv.tools.common.json_rows import text_fields
 from tests.support.cli import INIT, ROOT, call, serve
 
 

@@ -86,6 +86,8 @@ def use_keys(run: Operator) -> None:
     run("put", "color red")
     run("add", "count 2")
     assert "count" in run("scan")
+    Path("rows").write_text(run("scan", "--json"))
+    assert "2 rows written" in run("load", "rows")
     run("delete", "count")
     assert run.process("lock", "job -- touch locked").wait() == 0 and Path("locked").exists()
     with shardkv.connect_sync(run.address) as kv, Path("seen").open("wb") as seen:

@@ -22,7 +22,7 @@ MAKE_THEIR_OWN = {"shardkv up", "shardkv inspect import", "shardkv restore"}
 WORDS = {"peer_name": "server-1-0", "peer": "server-1-0", "request": "00" * 16, "command": "true"}
 """Values for required parameters, by their names. The others get one by their type."""
 
-MORE = {"shardkv watch": ["key"], "shardkv recover": ["--empty"]}
+MORE = {"shardkv delete": ["key"], "shardkv watch": ["key"], "shardkv recover": ["--empty"]}
 """What a command requires without declaring it."""
 
 
@@ -67,7 +67,7 @@ def _contents(top):
 def problems(top, kind):
     """A line for each command that does not end with one line and its exit code, or changes something."""
     place = top / "the-place"
-    (top / "input").write_text("input")
+    (top / "input").write_text("key,value")
     if kind != "missing":
         place.mkdir()
     if kind in ("foreign", "unreadable"):

@@ -1,0 +1,90 @@
+"""A scan that also tells when each key expires, for `shardkv scan --json`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from shardkv.client.api import Client
+from shardkv.client.in_flight import CALLS_AT_ONCE, call_each
+from shardkv.client.scan import Scan, _Merge, page_args, page_in
+from shardkv.client.session import read_result
+from shardkv.codes import Code
+from shardkv.errors import KvError, NoKey
+from shardkv.protocol import Method
+from shardkv.raftlog.codec import array
+from shardkv.replies import Page, Reply, Row, ttl_ms_of
+
+AGREE_MS = 1000
+"""The group's time is used if it is this close to our wall clock, so that two scans print the same."""
+
+
+class ExpiringRow(Row):
+    """A row whose key expires at `expires_ms`, by the wall clock of this process."""
+
+    expires_ms: int
+
+
+class ExpiryScan(Scan):
+    """The same rows as `plain`, which has not begun. Those that expire are `ExpiringRow`s."""
+
+    def __init__(self, client: Client, plain: Scan, wall_ms: Callable[[], int]) -> None:
+        super().__init__(client, plain._start, plain._stop, plain._limit, plain._deadline)
+        self._read = partial(client._read, deadline_s=plain._deadline)
+        self._wall_ms = wall_ms
+
+    async def _read_in_caller(self, merge: _Merge, wanted: dict[int, bytes]) -> bool:
+        return False
+
+    async def _read_page(self, shard: int, start: bytes, most: int) -> Page:
+        in_flight = self._client._in_flight[self._client._router.owner(shard)]
+
+        async def read() -> Page | None:
+            began, asked_ms = trio.current_time(), self._wall_ms()
+            reply = await self._read(Method.SCAN, [*page_args(shard, start, self._stop, most, in_flight), True], shard)
+            if reply.code is Code.BAD_REQUEST:
+                return None
+            times = read_result(reply, partial(_take_times, asked_ms, self._wall_ms()))
+            rows, after = page_in(reply, in_flight, trio.current_time() - began)
+            return Page([_with_expiry(row, times.get(row.key)) for row in rows], after)
+
+        page = await in_flight.use(None, read, self._client._deadline(self._deadline))
+        return page or await self._ask_for_each(await super()._read_page(shard, start, most))
+
+    async def _ask_for_each(self, page: Page) -> Page:
+        """Peers before 0.7.0 tell the expiry of only one key at a time. A key that is gone by then is left out."""
+
+        async def ask(row: Row) -> Row:
+            left_ms = read_result(await self._read(Method.TTL, [row.key], row.key), ttl_ms_of)
+            return _with_expiry(row, None if left_ms is None else self._wall_ms() + left_ms)
+
+        rows = []
+        for first in range(0, len(page.rows), CALLS_AT_ONCE):  # so that an unreachable group costs one deadline
+            for found in (await call_each(page.rows[first : first + CALLS_AT_ONCE], ask)).values():
+                if not isinstance(found, KvError):
+                    rows.append(found)
+                elif not isinstance(found, NoKey):
+                    raise found
+        return Page(rows, page.after)
+
+
+def _take_times(asked_ms: int, answered_ms: int, reply: Reply) -> dict[bytes, int]:
+    """Remove the expiry from the rows of a reply, and return it as wall time. `page_in` checks the rest."""
+    times = {}
+    for row in array(reply.fields[0]):
+        match row:
+            case list([bytes(key), _, _, int(left_ms), int(at_ms)]):
+                agrees = asked_ms - AGREE_MS <= at_ms - left_ms <= answered_ms + AGREE_MS
+                times[key] = at_ms if agrees else answered_ms + left_ms
+                del row[3:]
+    return times
+
+
+def _with_expiry(row: Row, expires_ms: int | None) -> Row:
+    if expires_ms is None:
+        return row
+    timed = ExpiringRow(*row)
+    timed.expires_ms = expires_ms
+    return timed

@@ -1,0 +1,141 @@
+"""`shardkv load`: write the rows of a file or a pipe into a cluster or an embedded store."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+import trio
+
+import shardkv
+from shardkv.client.api import Client
+from shardkv.errors import leaves
+from shardkv.replies import Row
+from shardkv.tools.cli.common import client_options, one_line_errors, put_out, status_line, told_to_end
+from shardkv.tools.cli.data import has_store, print_row, report_write, wall_ms, with_client
+from shardkv.tools.common.failure import MAYBE, USAGE, Failure, fail, warn
+from shardkv.tools.loading.csv_rows import Columns
+from shardkv.tools.loading.duplicates import check_file
+from shardkv.tools.loading.reader import read_batches
+from shardkv.tools.loading.rows import InputRow
+from shardkv.tools.loading.writer import Counts, Writer
+from shardkv.user_files import BadText
+
+
+@click.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.option("--keep-existing", is_flag=True, help="Write only the keys that are missing.")
+@click.option("--skip-locks", is_flag=True, help="Skip rows that look like a lock: 16 binary bytes with an expiry.")
+@click.option("--dry-run", is_flag=True, help="Write nothing. List the stored rows whose values would be overwritten.")
+@click.option("--create", is_flag=True, help="Create an embedded store in --dir, if there is none.")
+@click.option("--key-column", default="key", show_default=True, metavar="NAME", help="The CSV column of the keys.")
+@click.option(
+    "--value-column", default="value", show_default=True, metavar="NAME", help="The CSV column of the values."
+)
+@client_options
+def load(
+    file: str, dry_run: bool, create: bool, folder: Path, connect: str | None, as_json: bool, **options: Any
+) -> None:
+    """Write the rows of FILE, or with - of standard input: JSON Lines from `scan --json`, or CSV with a header.
+
+    A file is checked completely before the first write. A pipe is loaded as it arrives. Expired rows are skipped.
+
+    \b
+    Example: shardkv load prices.csv
+             shardkv scan --json --dir old | shardkv load - --dir new
+
+    JSON keys: written; the skipped rows existing, expired and locks; unknown (rows that may have been written); line (the
+    input is loaded up to it). With --dry-run, one object per key instead: key, version, value.
+    Exit codes: 2 bad input, 3 it failed before any write, 4 it failed after some rows were or may have been written.
+    """
+    if create and (connect is not None or dry_run):
+        raise click.UsageError("--create cannot be combined with --connect, SHARDKV_CONNECT or --dry-run")
+    columns, overwritten = Columns(options["key_column"], options["value_column"]), 0
+
+    def preview(row: Row) -> None:
+        nonlocal overwritten
+        overwritten += 1
+        print_row(row, as_json)
+
+    writer = Writer(wall_ms, options["keep_existing"], options["skip_locks"], preview if dry_run else None)
+    counts = writer.counts
+    told_to_end()
+    try:
+        with one_line_errors(), _opened(file) as stream, status_line(enabled=not dry_run) as show:
+            total = _checked(stream, columns, show) if stream.seekable() else None
+            if create and not has_store(folder):
+                with shardkv.open_sync(folder) as new:
+                    new.get(b"", None)  # the first call creates it
+            batches = read_batches(stream, columns, warn)
+            with_client(folder, connect, options["deadline"], lambda kv: _pump(kv, batches, writer, total, show))
+    except KeyboardInterrupt:
+        warn(f"interrupted; {_so_far(Counts() if dry_run else counts)}")
+        raise
+    except Failure as failure:
+        if as_json and not dry_run:
+            put_out(asdict(counts))
+        _fail(failure, file, Counts() if dry_run else counts)
+    if dry_run:
+        warn(f"dry run: {_summary(counts, 'would be written')}; stored values that would change: {overwritten:,}")
+    else:
+        report_write(as_json, asdict(counts), _summary(counts))
+
+
+def _opened(file: str) -> AbstractContextManager[BinaryIO]:
+    """Without a buffer: its lock would block the exit while a thread waits for a silent pipe."""
+    if file != "-":
+        return Path(file).open("rb", buffering=0)
+    return nullcontext(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer))
+
+
+def _checked(stream: BinaryIO, columns: Columns, show: Callable[[str], None]) -> int:
+    """Check a file, rewind it, and return the number of its rows."""
+    start = stream.tell()
+
+    def read() -> Iterator[list[InputRow]]:
+        stream.seek(start)
+        for batch in read_batches(stream, columns, lambda note: None):
+            show(f"checking line {batch[-1][0]:,}")
+            yield batch
+
+    total = check_file(read)
+    show("")
+    stream.seek(start)
+    return total
+
+
+async def _pump(
+    kv: Client, batches: Iterator[list[InputRow]], writer: Writer, total: int | None, show: Callable[[str], None]
+) -> None:
+    done = 0
+    while batch := await trio.to_thread.run_sync(lambda: next(batches, None), abandon_on_cancel=True):
+        await writer.write(kv, batch)
+        done += len(batch)
+        show(f"loaded {done:,} of {total:,} rows ({done / total:.0%})" if total else f"loaded {done:,} rows")
+    if total is not None and done != total:
+        raise BadText(f"it changed during the load, from {total:,} to {done:,} rows")
+
+
+def _summary(counts: Counts, verb: str = "written") -> str:
+    skipped = {"existing": counts.existing, "expired": counts.expired, "lock-like": counts.locks}
+    parts = ", ".join(f"{count:,} {what}" for what, count in skipped.items() if count)
+    return f"{counts.written:,} row{'s' * (counts.written != 1)} {verb}" + (parts and f", skipped {parts}")
+
+
+def _so_far(counts: Counts) -> str:
+    if not counts.written and not counts.unknown:
+        return "nothing was written"
+    unknown = f", and {counts.unknown:,} more may have been written" if counts.unknown else ""
+    complete = f"; the input is completely loaded up to line {counts.line}" if counts.line else ""
+    return f"{_summary(counts)}{unknown}{complete}"
+
+
+def _fail(failure: Failure, file: str, counts: Counts) -> None:
+    if failure.__cause__ is not None and isinstance(leaves(failure.__cause__)[0], BadText):
+        fail(f"{'standard input' if file == '-' else file}: {failure.message}; {_so_far(counts)}", USAGE)
+    fail(f"{failure.message}; {_so_far(counts)}", MAYBE if counts.written or counts.unknown else failure.exit_code)

@@ -1,0 +1,60 @@
+"""Check a whole file before it is loaded, and find a repeated key without keeping all keys in memory."""
+
+from __future__ import annotations
+
+import sys
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
+from tempfile import SpooledTemporaryFile
+from typing import IO
+
+from shardkv.tools.loading.rows import InputRow
+from shardkv.user_files import BadText
+
+PARTS = 256
+"""Hashes are compared in this many ranges, and only one range is in memory."""
+MEMORY_BYTES = 8 << 20
+"""More hashes than fit in here go to a temporary file."""
+
+_BOUNDS = [-sys.maxsize - 1 + part * 2 * (sys.maxsize + 1) // PARTS for part in range(PARTS + 1)]
+
+
+def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
+    """Count the rows. Each call of `read` starts at the beginning. Raises `BadText` for a bad row or a repeated key."""
+    count = 0
+    offsets: list[array[int]] = []
+    with SpooledTemporaryFile(MEMORY_BYTES) as file:
+        for batch in read():
+            hashes = array("q", sorted([hash(row[1]) for row in batch]))
+            offsets.append(array("q", [(count + bisect_left(hashes, bound)) * hashes.itemsize for bound in _BOUNDS]))
+            file.write(hashes)
+            count += len(batch)
+        for repeated in _repeated_hashes(file, offsets):
+            _refuse_repeated(read(), repeated)
+    return count
+
+
+def _repeated_hashes(file: IO[bytes], offsets: list[array[int]]) -> Iterator[set[int]]:
+    for part in range(PARTS):
+        seen: set[int] = set()
+        for batch in offsets:
+            file.seek(batch[part])
+            hashes = array("q", file.read(batch[part + 1] - batch[part])).tolist()
+            repeated, before = seen.intersection(hashes), len(seen)
+            seen.update(hashes)
+            if len(seen) - before < len(hashes):
+                yield repeated | {one for one, following in pairwise(hashes) if one == following}
+
+
+def _refuse_repeated(batches: Iterable[list[InputRow]], hashes: set[int]) -> None:
+    """Returns only if different keys have the same hash."""
+    lines: dict[bytes, int] = {}
+    for batch in batches:
+        for line, key, _, _ in batch:
+            if hash(key) in hashes and lines.setdefault(key, line) != line:
+                raise BadText(
+                    f"line {line} has the same key as line {lines[key]}: "
+                    "remove one, or pipe the file in to let the last row win"
+                )

@@ -1,0 +1,40 @@
+"""The rows of an input, which is JSON Lines or CSV. Its first line decides, so a pipe needs no option."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import BinaryIO
+
+from shardkv.tools.common.json_rows import parse_row
+from shardkv.tools.loading.csv_rows import Columns, csv_rows
+from shardkv.tools.loading.rows import BLANK, LINE_CHARACTERS, InputRow, batches_of
+from shardkv.user_files import BadText, exact_lines
+
+
+def read_batches(stream: BinaryIO, columns: Columns, note: Callable[[str], None]) -> Iterator[list[InputRow]]:
+    """`note` is told what is ignored. Raises `BadText`, which names the line, and `OSError`."""
+    lines = exact_lines(stream, LINE_CHARACTERS)
+    number, first = next(((at, line) for at, line in enumerate(lines, 1) if not _is_empty(line)), (0, ""))
+    if not first:
+        return
+    lines, sign = chain([first], lines), first.lstrip(BLANK)[0]
+    if sign == "[":
+        raise BadText(f"line {number}: a JSON array, not one object per line: convert it with `jq -c '.[]'`")
+    if sign == "{" and columns != Columns():
+        raise BadText(f"line {number}: this is JSON, and --key-column and --value-column are only for CSV")
+    yield from batches_of(_json_rows(lines, number) if sign == "{" else csv_rows(lines, number, columns, note))
+
+
+def _is_empty(line: str) -> bool:
+    return not line.strip(BLANK)
+
+
+def _json_rows(lines: Iterator[str], first: int) -> Iterator[InputRow]:
+    for number, line in enumerate(lines, first):
+        if line := line.strip(BLANK):
+            try:
+                key, value, expires_ms = parse_row(line)
+            except BadText as error:
+                raise BadText(f"line {number}: {error}") from None
+            yield number, key, value, expires_ms

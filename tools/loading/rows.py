@@ -1,0 +1,48 @@
+"""What the readers of `shardkv load` produce, and the checks that all formats share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from shardkv.limits import MAX_KEY_BYTES, MAX_TTL_MS, MAX_VALUE_BYTES
+from shardkv.user_files import BadText
+
+InputRow = tuple[int, bytes, bytes, int | None]
+"""Line number, key, value and `expires_ms`. A named tuple would take a third of the time of parsing."""
+
+BATCH_ROWS, BATCH_BYTES = 16_384, 8 << 20
+"""A batch ends when it reaches one of these."""
+LINE_CHARACTERS = 8 * MAX_VALUE_BYTES
+"""The longest line. JSON needs up to six characters for a byte."""
+BLANK = " \t\r\n\x1a\ufeff"
+"""A line of only these is empty. Some Windows programs end a file with Ctrl-Z."""
+
+
+def batches_of(rows: Iterable[InputRow]) -> Iterator[list[InputRow]]:
+    """Raises `BadText` for a row that no store would accept."""
+    batch: list[InputRow] = []
+    size = 0
+    for row in rows:
+        line, key, value, expires_ms = row
+        if len(key) > MAX_KEY_BYTES:
+            raise BadText(f"line {line}: the key has {len(key):,} bytes, and the limit is {MAX_KEY_BYTES}")
+        if len(value) > MAX_VALUE_BYTES:
+            raise BadText(f"line {line}: the value has {len(value):,} bytes, and the limit is {MAX_VALUE_BYTES:,}")
+        if expires_ms is not None:
+            _check_expiry(line, expires_ms)
+        batch.append(row)
+        size += len(value)
+        if size >= BATCH_BYTES or len(batch) == BATCH_ROWS:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+def _check_expiry(line: int, expires_ms: int) -> None:
+    if not 0 < expires_ms < MAX_TTL_MS * 1.1:  # today's time in microseconds is above this
+        raise BadText(
+            f"line {line}: expires_ms is no time in milliseconds since 1970; omit it for a key without expiry"
+        )
+    if 10**9 <= expires_ms < 10**10:
+        raise BadText(f"line {line}: expires_ms {expires_ms} looks like seconds, but must be milliseconds since 1970")

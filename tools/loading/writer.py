@@ -1,0 +1,112 @@
+"""Store the rows of `shardkv load`, batch by batch, and count what became of each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from shardkv.client import many
+from shardkv.client.api import Client
+from shardkv.errors import KvError, Maybe, NoKey
+from shardkv.limits import MAX_TTL_MS
+from shardkv.methods import TICKET_BYTES
+from shardkv.protocol import Check, SetStep, Step, Transact
+from shardkv.replies import Row, Versioned
+from shardkv.tools.loading.rows import InputRow
+
+PREVIEW_KEYS = 128
+
+
+@dataclass
+class Counts:
+    """What became of the rows so far."""
+
+    written: int = 0
+    existing: int = 0
+    """Skipped, like the next two."""
+    expired: int = 0
+    locks: int = 0
+    unknown: int = 0
+    """Sent without an answer."""
+    line: int = 0
+    """All rows up to this line are written or skipped."""
+
+
+def looks_like_a_lock(value: bytes, expires_ms: int | None) -> bool:
+    """Nothing marks a lock: it is a key that expires, with a random value of a fixed length."""
+    is_candidate = expires_ms is not None and len(value) == TICKET_BYTES
+    return is_candidate and not (value.isascii() and value.decode().isprintable())
+
+
+@dataclass
+class Writer:
+    """One load. With `preview` it writes nothing, and passes it each stored row whose value would change."""
+
+    wall_ms: Callable[[], int]
+    keep_existing: bool = False
+    skip_locks: bool = False
+    preview: Callable[[Row], None] | None = None
+    counts: Counts = field(default_factory=Counts)
+
+    async def write(self, kv: Client, batch: list[InputRow]) -> None:
+        """The effect is that of writing the rows in order. Raises the first `KvError`, after counting all rows."""
+        counts, now_ms = self.counts, self.wall_ms()
+        rows = [row for row in batch if row[3] is None or row[3] > now_ms]
+        counts.expired += len(batch) - len(rows)
+        if self.skip_locks:
+            live, rows = len(rows), [row for row in rows if not looks_like_a_lock(row[2], row[3])]
+            counts.locks += live - len(rows)
+        winners = {row[1]: row for row in (reversed(rows) if self.keep_existing else rows)}
+        if self.preview is not None:
+            results = await self._compare(kv, winners, self.preview)
+        else:
+            counts.unknown = len(rows)  # stays if the load is interrupted
+            results = await self._store(kv, winners)
+        self._count(rows, results)
+        counts.line = batch[-1][0]
+
+    async def _store(self, kv: Client, rows: dict[bytes, InputRow]) -> Mapping[bytes, int | KvError]:
+        """The result is 0 for a key that was kept."""
+
+        def step(key: bytes) -> Step:
+            _, _, value, expires_ms = rows[key]
+            ttl_ms = None if expires_ms is None else min(max(expires_ms - self.wall_ms(), 1), MAX_TTL_MS)
+            put = SetStep(key, value, ttl_ms)
+            return Transact((Check(key, 0),), (put,)) if self.keep_existing else put
+
+        plain = {} if self.keep_existing else {key: row[2] for key, row in rows.items() if row[3] is None}
+        results = await many.write_many(kv, plain, None, kv.deadline_s)
+        if len(plain) == len(rows):
+            return results
+        others = {key: row[2] for key, row in rows.items() if key not in plain}
+        return {**results, **await many.write_many(kv, others, step, kv.deadline_s)}
+
+    async def _compare(
+        self, kv: Client, rows: dict[bytes, InputRow], preview: Callable[[Row], None]
+    ) -> Mapping[bytes, int | KvError]:
+        """The results that `_store` would have. Few keys are read at a time, because each stored value may be large."""
+        results: dict[bytes, int | KvError] = {}
+        keys = list(rows)
+        for first in range(0, len(keys), PREVIEW_KEYS):
+            for key, found in (await kv.get_many(keys[first : first + PREVIEW_KEYS])).items():
+                if not isinstance(found, Versioned | NoKey):
+                    raise found
+                results[key] = int(isinstance(found, NoKey) or not self.keep_existing)
+                if isinstance(found, Versioned) and results[key] and found.value != rows[key][2]:
+                    preview(Row(key, *found))
+        return results
+
+    def _count(self, rows: list[InputRow], results: Mapping[bytes, int | KvError]) -> None:
+        counts, done = self.counts, len(rows)
+        failed: list[tuple[int, KvError]] = []
+        if set(map(type, results.values())) - {int}:
+            failed = [(row[0], error) for row in rows if isinstance(error := results[row[1]], KvError)]
+            done -= len(failed)
+        written = sum(type(one) is int and one > 0 for one in results.values()) if self.keep_existing else done
+        counts.written += written
+        counts.existing += done - written
+        counts.unknown = sum(isinstance(error, Maybe) for _, error in failed)
+        if failed:
+            line, error = failed[0]
+            counts.line = max((row[0] for row in rows if row[0] < line), default=counts.line)
+            raise error
