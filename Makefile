@@ -80,7 +80,7 @@ setup: ## Make .venv ready (done by every target that needs it)
 
 pins: setup ## Pin the newest versions of all packages in .ci/constraints.txt
 	@$(call aside,uv,uv)
-	.ci/pins .venv/uv/bin/uv aetcd $(OTHER_TOOLS) $(SERVICES)
+	.ci/pins .venv/uv/bin/uv aetcd diskcache $(OTHER_TOOLS) $(SERVICES)
 
 demo: setup ## Watch a controller group lose a peer, go on, and get it back: 3 and 5 peers
 	$(SHARDKV) demo
@@ -118,6 +118,7 @@ test-tools: setup ## Install what the tests marked `system` use; the Debian pack
 		apt-get -qq -o Acquire::Retries=3 install -y --no-install-recommends $$missing >/dev/null; \
 	else echo "test-tools: some tests need these Debian packages, which root can install:$$missing" >&2; fi
 	@$(call want,aetcd,1.0)
+	@$(call want,diskcache,5.6)
 	@$(call aside,other-tools,-c $(PINS) $(OTHER_TOOLS))
 	@$(call aside,services,-c $(PINS) $(SERVICES))
 	@$(call aside,old-time-machine,$(OLD_TIME_MACHINE)) || echo "test-tools: no time-machine 2.16 for this Python" >&2
@@ -191,10 +192,12 @@ chaos: setup ## Inject faults into a real cluster for five minutes, then check i
 
 compare: setup ## Measure the Python clients and much data, beside etcd, SQLite and LMDB; needs etcd and etcdctl
 	@$(call want,aetcd,1.0)
+	@$(call want,diskcache,5.6)
 	$(PY) -m tests.measure.compare $(ARGS)
 
 figures: setup ## Measure all figures of the pages again, and write them there; ARGS="bulk size" chooses tables
 	@$(call want,aetcd,1.0)
+	@$(call want,diskcache,5.6)
 	$(PY) -m tests.measure.figures $(ARGS)
 
 format: setup ## Rewrite the code in the house format, and docs/reference/commands.md from the commands' help

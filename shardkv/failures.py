@@ -28,7 +28,13 @@ PLACES = 3
 witnesses: list[Callable[[str], None]] = []
 """The last of these gets each such line too. Tests add one."""
 
-_VITAL = ("shardkv.raftlog.", "shardkv.store.", "shardkv.peer.kvsrv.", "shardkv.peer.kvsrv_direct.")
+_VITAL = (
+    "shardkv.raftlog.",
+    "shardkv.store.",
+    "shardkv.peer.kvsrv.",
+    "shardkv.peer.kvsrv_direct.",
+    "shardkv.peer.kvsrv_shared.",
+)
 _STATELESS = ("shardkv.raftlog.net.", "shardkv.raftlog.codec.", "shardkv.raftlog.machine.")
 """These parts of `raftlog` only decode and send."""
 

@@ -28,6 +28,7 @@ OWNER_FILE = "owner.lock"
 
 # --- the owner -------------------------------------------------------------------------------------------------------
 
+_RANGE = struct.Struct("hhqqi0q")
 _owned: set[int] = set()
 """The locks of this process, by their descriptors."""
 
@@ -40,6 +41,23 @@ def _forked() -> None:
 
 
 os.register_at_fork(after_in_child=_forked)
+
+
+def owned(handle: int) -> int:
+    """Let forked processes close their copy of this descriptor. Close it with `end_ownership`."""
+    _owned.add(handle)
+    return handle
+
+
+class InUse(CannotOpen):
+    """Another process has the database."""
+
+
+def _in_use(path: Path, owner: int) -> InUse:
+    who = os.pread(owner, 20, 0).decode("ascii", "replace").strip()
+    if locked_by_others(owner, *SHARERS) and not Path("/proc", who).exists():  # the last one that joined has ended
+        who = ""
+    return InUse(f"{path} is in use by another process{who and f', {who}'}: stop it first")
 
 
 def take_ownership(path: Path) -> int:
@@ -55,9 +73,9 @@ def take_ownership(path: Path) -> int:
         os.ftruncate(owner, 0)
         os.write(owner, b"%d\n" % os.getpid())
     except BlockingIOError:
-        who = os.read(owner, 20).decode("ascii", "replace").strip()
+        in_use = _in_use(path, owner)
         os.close(owner)
-        raise CannotOpen(f"{path} is in use by another process{who and f', {who}'}: stop it first") from None
+        raise in_use from None
     except (OSError, CannotOpen):
         os.close(owner)
         raise
@@ -74,10 +92,52 @@ def _lock(owner: int) -> None:
     for _ in range(round(LOOKS_S / 0.001)):
         with suppress(BlockingIOError):
             return fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if locked_by_others(owner, *SHARERS):
+            break
         fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)
         fcntl.flock(owner, fcntl.LOCK_UN)
         time.sleep(0.001)
     return fcntl.flock(owner, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+SHARERS = (0, 1)
+"""The range of owner.lock that each sharer locks. Its shared `flock` alone looks like a process in `has_owner`."""
+
+
+def share_ownership(path: Path) -> tuple[int, bool]:
+    """As `take_ownership`, but together with other sharers (`shardkv.store.multi_process`). Also returns whether this is the
+    only one. The database must have had an owner before."""
+    with ExitStack() as undo:
+        owner = owned(os.open(path / OWNER_FILE, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW))
+        undo.callback(end_ownership, owner)
+        try:
+            fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise _in_use(path, owner) from None
+        lock_range(owner, fcntl.F_RDLCK, *SHARERS)
+        if not has_sharers(path):  # then `hold_lmdb_locks` has no effect either
+            raise CannotOpen(f"{path} cannot be shared: this kernel lacks open file description locks")
+        undo.pop_all()
+    return owner, not locked_by_others(owner, *SHARERS)
+
+
+def has_sharers(path: Path) -> bool:
+    """Whether a process has called `share_ownership`. Raises `OSError`."""
+    with suppress(FileNotFoundError), (path / OWNER_FILE).open("rb") as file:
+        return locked_by_others(file.fileno(), *SHARERS)
+    return False
+
+
+def locked_by_others(handle: int, start: int, length: int) -> bool:
+    """Whether another descriptor has locked a single byte in this range, with `lock_range`."""
+    if sys.platform == "linux" and hasattr(fcntl, "F_OFD_GETLK"):
+        with suppress(OSError):  # there are no such locks here
+            found = fcntl.fcntl(handle, fcntl.F_OFD_GETLK, _RANGE.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
+            kind, _, _, its_length, _ = _RANGE.unpack(found)
+            return bool(
+                kind != fcntl.F_UNLCK and its_length == 1
+            )  # on NFS, an `flock` shows as a lock of the whole file
+    return False
 
 
 def end_ownership(owner: int) -> None:
@@ -99,15 +159,16 @@ def hold_lmdb_locks(path: Path, until: ExitStack) -> None:
         handle = os.open(path / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
         _owned.add(handle)
         until.callback(end_ownership, handle)
-        until.callback(_lock_descriptor, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
+        until.callback(lock_range, handle, fcntl.F_UNLCK, 0, 0)  # a process that is being forked has a copy of it
         for byte in (0, os.getpid()):
             fcntl.lockf(handle, fcntl.LOCK_SH, 1, byte)  # an exclusive lock of LMDB would keep out even this process
-            _lock_descriptor(handle, fcntl.F_RDLCK, byte, 1)
+            lock_range(handle, fcntl.F_RDLCK, byte, 1)
 
 
-def _lock_descriptor(handle: int, kind: int, start: int, length: int) -> None:
+def lock_range(handle: int, kind: int, start: int, length: int) -> None:
+    """Set or remove a lock that belongs to this descriptor. Only on Linux."""
     try:
-        fcntl.fcntl(handle, fcntl.F_OFD_SETLK, struct.pack("hhqqi0q", kind, os.SEEK_SET, start, length, 0))
+        fcntl.fcntl(handle, fcntl.F_OFD_SETLK, _RANGE.pack(kind, os.SEEK_SET, start, length, 0))
     except OSError as error:
         if error.errno != errno.EINVAL:  # a kernel that lacks such locks is like another Unix
             raise
@@ -129,11 +190,11 @@ def has_owner(path: Path, *, strict: bool = False) -> bool:
         return False
     try:
         fcntl.flock(owner, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        return locked_by_others(owner, *SHARERS)
     except BlockingIOError:
         return True
     finally:
         os.close(owner)
-    return False
 
 
 Mark = tuple[object, object]

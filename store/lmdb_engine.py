@@ -28,6 +28,7 @@ from typing import Any
 
 import lmdb
 
+from shardkv.store import inherited
 from shardkv.store.data_file import FAILED_FILE, GENERATION, check_pages, check_structure, note_failure, read_file_sizes
 from shardkv.store.directory import (
     DATA_FILE,
@@ -250,6 +251,9 @@ class LmdbEngine:
         self._pid = os.getpid()
         self._over = ""
         self._writing = threading.Lock()
+        self._close_s = 0.0
+        """How long `close` waits for a commit."""
+        self._real = path.resolve()
         self._reading = 0
         self._dbs: dict[str, Any] = {}
         for table in self.tables:
@@ -310,7 +314,7 @@ class LmdbEngine:
             locks = undo.enter_context(ExitStack())
             locks.callback(end_ownership, take_ownership(path))
             if before is not None:
-                _close_inherited(before._env, path)  # the parent has given up the lock
+                before._leave_to_parent()  # the parent has given up the lock
             _finish_shrinking(path)
             short = check_pages(path)
             env = _open_env(path, len(tables), map_size_bytes, create=False)
@@ -573,6 +577,16 @@ class LmdbEngine:
             self.close()
         return True
 
+    def _leave_to_parent(self) -> None:
+        """In a forked process that is about to open the database itself."""
+        _close_inherited(self._env, self.path)
+
+    def _abandon(self) -> None:
+        """See `shardkv.store.inherited`."""
+        inherited.pin(self._env)
+        inherited.abandoned.add(self._real)
+        del _open[self._real]
+
     def fence(self) -> None:
         """See `Engine.fence`."""
         self._over = self._over or "is fenced: its peer is dead"
@@ -583,10 +597,10 @@ class LmdbEngine:
         forked process they belong to the parent."""
         self._over = self._over or "is closed"
         self._dbs.clear()
-        if self._pid == os.getpid() and self._writing.acquire(blocking=False):  # never released
+        if self._pid == os.getpid() and self._writing.acquire(timeout=self._close_s):  # never released
             self._env.close()
             if self._locks is not None:
-                _open.pop(self.path.resolve(), None)
+                _open.pop(self._real, None)
                 self._locks.close()
                 self._locks = None
 
@@ -631,15 +645,18 @@ def _close_inherited(env: Any, path: Path) -> None:
         )
 
 
-def _open_env(path: Path, tables: int, map_size_bytes: int, *, create: bool) -> Any:
+def _open_env(
+    path: Path, tables: int, map_size_bytes: int, *, create: bool, readers: int = MAX_READERS, spare: int = 0
+) -> Any:
     if any("\ud800" <= character <= "\udfff" for character in str(path)):  # py-lmdb would raise `UnicodeEncodeError`
         raise CannotOpen(f"{str(path)!r}: the path of a database must be valid UTF-8: use another name")
-    with inheriting_owner(path / DATA_FILE, path / LOCK_FILE):
+    with inheriting_owner(path / DATA_FILE, path / LOCK_FILE), inherited.beside_abandoned(path):
         return lmdb.open(
             str(path),
             map_size=map_size_bytes,
             max_dbs=tables,
-            max_readers=MAX_READERS,
+            max_readers=readers,
+            max_spare_txns=spare,
             lib_version=GENERATION,
             create=create,
             metasync=True,

@@ -292,10 +292,10 @@ class ThreadWriter:
             await self._drainers.park()
         await trio.lowlevel.checkpoint()
 
-    def close(self) -> None:
-        """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `CLOSE_S` for the present job,
-        because the disk may hang. If this job fails, that is still reported."""
+    def close(self, wait_s: float | None = None) -> None:
+        """See `Writer.close`. Call `drain` first if no job may be lost. Waits at most `wait_s` or `CLOSE_S` for the
+        present job, because the disk may hang. If this job fails, that is still reported."""
         self._closing = True
         self._jobs.put(None)
         self._drainers.unpark_all()
-        self._thread.join(timeout=CLOSE_S)
+        self._thread.join(timeout=CLOSE_S if wait_s is None else wait_s)

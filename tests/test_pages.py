@@ -79,6 +79,7 @@ NOT_RUN = {
     "needs strace; tests/powercut recovers fewer states": (
         "python -m tests.powercut store",
         "python -m tests.powercut folder",
+        "python -m tests.powercut shared",
         "python -m tests.powercut peer",
         "python -m tests.powercut --plant commits-without-sync",
     ),

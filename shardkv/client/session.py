@@ -236,7 +236,9 @@ def failure_of(reply: Reply, *, uncertain: bool = False) -> KvError:
                 return Maybe(f"the key has version {number_of(reply)}; an earlier attempt may have written it")
             return VersionMismatch(number_of(reply))
         case Code.NO_SPACE:
-            return Unavailable("the servers are short of disk space: only deletes are accepted")
+            return Unavailable(
+                "the servers are short of disk space, or have reached `map_bytes`: only deletes are accepted"
+            )
         case Code.NOT_A_NUMBER:
             return NotANumber(reason_of(reply))
         case Code.SEVERAL_SHARDS:

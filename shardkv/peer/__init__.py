@@ -8,6 +8,7 @@ disk, first_format             opens, repairs and watches the disk
 disk_views, exports            the disk for callers that cannot read its files
 shard_views                    a shard as of one moment, for a backup
 kvsrv                          a single server without Raft
+kvsrv_direct, kvsrv_shared     the same as an embedded store, of one process or of several
 suspends                       a clock that counts the time in which the machine sleeps
 replica                        a disk with its node: raft_replica or kvsrv_replica
 host                           puts all of it together, and runs it

@@ -239,10 +239,22 @@ STATE_STALL_S = 30.0
 hundred megabytes to a slow disk."""
 
 
+class Progress(Protocol):
+    """What shows a hanging commit. See `Writer`."""
+
+    @property
+    def busy_since(self) -> float | None:
+        """None unless a commit is under way."""
+
+    @property
+    def finished(self) -> int:
+        """How many commits have ended."""
+
+
 async def watch_disk(
     directory: Path,
     engines: Sequence[LmdbEngine],
-    writers: Sequence[tuple[Writer, float]],
+    writers: Sequence[tuple[Progress, float]],
     *,
     on_shortage: Callable[[str], Any],
     trouble: Callable[[str], Any],

@@ -59,7 +59,7 @@ BATCH_BYTES = 4 << 20
 LOOK_S = 1.0
 """While keys wait to expire, the clocks are read this often: no timer notices a suspend, or that a clock was set."""
 
-_Item = tuple[Operation, Callable[[OperationOutcome], Any]]
+Item = tuple[Operation, Callable[[OperationOutcome], Any]]
 
 
 def time_at_start(machine: VersionedMachine, txn: ReadTxn, wall_ms: int) -> int:
@@ -104,7 +104,7 @@ class KvServer:
         self._alarm_set = trio.Event()
         self.writer = writer
         self.no_space = False
-        self._queue: deque[_Item] = deque()
+        self._queue: deque[Item] = deque()
         self._queue_bytes = 0
         self._committing = False
         self._count = 0
@@ -191,9 +191,9 @@ class KvServer:
             self._queue_bytes += len(operation.command)
             self._next()
 
-    def _batch(self) -> list[_Item]:
+    def _batch(self) -> list[Item]:
         """Take the operations of the next commit from the queue."""
-        batch: list[_Item] = []
+        batch: list[Item] = []
         size = 0
         while self._queue and len(batch) < BATCH_MAX and size < BATCH_BYTES:
             batch.append(self._queue.popleft())
@@ -213,11 +213,8 @@ class KvServer:
         self.machine.watchers = changes  # the others belong to this thread
 
         def job(txn: WriteTxn) -> tuple[list[bytes], Alarm | None]:
-            sessions = Sessions(self.machine, txn)
-            replies = [sessions.apply(operation, at) for operation, _ in batch]
-            sessions.settle()
             write_clock(txn, stored)
-            return replies, self.machine.alarm(txn)
+            return self._apply(txn, batch, at)
 
         def committed(found: tuple[list[bytes], Alarm | None]) -> None:
             self.machine.watchers = watchers
@@ -228,9 +225,20 @@ class KvServer:
                 done(Applied(reply, at.position))
             if isinstance(watchers, Watchers):
                 changes.tell(watchers)
+            self._after_commit()
             self._next()
 
         self.writer.submit(job, committed, WRITE)
+
+    def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
+        """On the writer's thread. Returns the replies and the next alarm."""
+        sessions = Sessions(self.machine, txn)
+        replies = [sessions.apply(operation, at) for operation, _ in batch]
+        sessions.settle()
+        return replies, self.machine.alarm(txn)
+
+    def _after_commit(self) -> None:
+        """For a server that is not alone on its database."""
 
     def when_readable(
         self,

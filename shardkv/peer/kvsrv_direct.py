@@ -21,11 +21,11 @@ from shardkv.machine.watches import RecentKeys, Watchers
 from shardkv.peer.kvsrv import WRITE, KvServer
 from shardkv.protocol import Expire, KeyCommand, Method, Transact, decode_command, encode_command, level_of
 from shardkv.raftlog.codec import CodecError
-from shardkv.raftlog.group_clock import WITH_A_COMMIT
+from shardkv.raftlog.group_clock import WITH_A_COMMIT, GroupClock
 from shardkv.raftlog.machine import Alarm, plain
-from shardkv.raftlog.storage import write_clock
+from shardkv.raftlog.storage import read_clock, write_clock
 from shardkv.replies import Versioned
-from shardkv.store.engine import StoreError, WriteTxn
+from shardkv.store.engine import Engine, ReadTxn, StoreError, WriteTxn
 from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.store.turns import IN_C, SharedEngine
 from shardkv.store.writer import CLOSE_S, ThreadWriter
@@ -40,33 +40,70 @@ _new = tuple.__new__  # `Versioned(...)` is a call of Python code
 _Changes = list[tuple[int, bytes]]
 
 
+class _Writer(ThreadWriter):
+    def _report(self) -> None:
+        """Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
+        try:
+            super()._report()
+        except StoreError as failure:
+            self._on_fatal(failure)
+
+
+class Common:
+    """What the servers of one database share in a process. Each Trio loop that uses the database has a server."""
+
+    def __init__(self, engine: LmdbEngine, wall_ms: Callable[[], int], now: Callable[[], float]) -> None:
+        """For the two clocks see `GroupClock`."""
+        self.engine = engine
+        self.turns = SharedEngine(engine, CLOSE_S)
+        self.writable: Engine = self.turns
+        """The engine for any number of writer threads."""
+        self.wall_ms, self.now = wall_ms, now
+        with engine.read() as txn:
+            record = KvMachine().record(txn, 0)
+            self.clock = GroupClock(now, wall_ms, read_clock(txn))
+        assert record.state is State.SERVING, "the only shard of a kvsrv never moves"
+        self.clock.begin(record.time_ms, ())
+        self.recent = {0: RecentKeys(scope_of(0, record), record.changes)}
+        self.servers: set[DirectKvServer] = set()
+
+    def fail(self, why: str) -> None:
+        """End all servers."""
+        for server in self.servers.copy():
+            server._soon(server._on_fatal, StoreError(why))
+
+
 class DirectKvServer(KvServer):
     """A `KvServer` with its own writer. Any thread may `look`, and any but that of the event loop may `write`."""
 
     def __init__(
         self,
         machine: KvMachine,
-        engine: LmdbEngine,
-        wall_ms: Callable[[], int],
+        common: Common,
         level: int,
         on_fatal: Callable[[BaseException], Any],
         requests: Sized,
     ) -> None:
         """`on_fatal` as for `ThreadWriter`. `requests` are those without a reply. While there is none, nobody watches."""
-        self._engine = engine
-        self._shared = SharedEngine(engine, CLOSE_S)
+        self._common, self._engine, self._shared = common, common.engine, common.turns
         self._on_fatal = on_fatal
         self._requests = requests
         self._soon = soon_here()
-        super().__init__(machine, ThreadWriter(self._shared, on_fatal, name="shardkv folder"), wall_ms, level)
-        with engine.read() as txn:
-            record = machine.record(txn, 0)
-        assert record.state is State.SERVING, "the only shard of a kvsrv never moves"
-        self._scope = scope_of(0, record)
-        self._recent = machine._recent[0] = RecentKeys(self._scope, record.changes)
+        self._is_told = self._alarm_is_stale = False
+        self._thread_writer = _Writer(common.writable, on_fatal, name="shardkv folder")
+        try:
+            super().__init__(machine, self._thread_writer, common.wall_ms, level, common.now)
+        except StoreError:
+            self._thread_writer.close()
+            raise
+        self._clock, machine._recent = common.clock, common.recent
+        self._recent = common.recent[0]
+        self._scope = self._recent.scope
         self.watchers: Watchers | None = None
         """Those of the server. They hear of the commits of other threads."""
         machine._debt.has_backlog = self._is_due()
+        common.servers.add(self)
+        self.refresh()  # another server may have committed since the alarm was read
 
     def _is_due(self) -> bool:
         return self._alarm is not None and self._alarm.time_ms <= self.time_ms()
@@ -85,6 +122,10 @@ class DirectKvServer(KvServer):
         await self.writer.drain()
         if self._committing:
             await self.writer.drain()
+
+    def close_writer(self) -> None:
+        """At last, on any thread. It waits for a commit."""
+        self._thread_writer.close()
 
     def look(self, key: bytes) -> Versioned | Literal[False] | None:
         """The last committed value of a key, None if it is missing. False if the caller must send a request, for example
@@ -163,12 +204,13 @@ class DirectKvServer(KvServer):
             if (alarm := self._alarm) is not None and alarm.time_ms <= expiry_ms:
                 expiry_ms = None
         short = self._shared.is_short()
-        if self._requests or expiry_ms is not None or short:
+        if self._requests or expiry_ms is not None or short or len(self._common.servers) > 1:
             self._soon(self._hear, changes, expiry_ms, short)
 
     # --- on the loop -------------------------------------------------------------------------------------------------
 
     def _hear(self, changes: _Changes | None, expiry_ms: int | None, short: bool) -> None:
+        self._tell_others()
         if expiry_ms is not None and (self._alarm is None or expiry_ms < self._alarm.time_ms):
             self._set_alarm(Alarm(expiry_ms, _EXPIRE))
         if short:
@@ -178,3 +220,36 @@ class DirectKvServer(KvServer):
                 self.watchers.look_again(0)
             elif changes:
                 self.watchers.changed(0, [key for _, key in changes], changes[-1][0])
+
+    def _after_commit(self) -> None:
+        if len(self._common.servers) > 1:
+            self._tell_others()
+        if self._alarm_is_stale:
+            self.refresh()
+
+    def _tell_others(self) -> None:
+        for other in self._common.servers.copy():
+            if other is not self and not other._is_told:
+                other._is_told = True
+                other._soon(other.refresh)
+
+    def _last_change(self, txn: ReadTxn) -> int:
+        return self.machine.record(txn, 0).changes
+
+    def refresh(self) -> None:
+        """Another server has committed. Wake the requests that wait for its changes, and learn when its keys expire."""
+        self._is_told = False
+        self._alarm_is_stale = self._committing  # that commit will set the alarm, perhaps from an older state
+        try:
+            with self._engine.read() as txn:
+                last, alarm = self._last_change(txn), KvMachine().alarm(txn)
+        except StoreError as failure:
+            self._soon(self._on_fatal, failure)
+            return
+        if alarm is not None:
+            expiry_ms = max(alarm.time_ms, self.machine._expire_after_ms)
+            if self._alarm is None or expiry_ms < self._alarm.time_ms:
+                self._set_alarm(Alarm(expiry_ms, _EXPIRE))
+        if self.watchers is not None and (told := self.watchers._told.get(0, last)) < last:
+            changes = self._common.recent[0].between(told, last) or []  # without them, all requests are woken
+            self.watchers.changed(0, [key for _, key in changes], last)

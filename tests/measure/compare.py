@@ -1,6 +1,7 @@
 """What a Python program gets, beside what it would use instead: `make compare`.
 
 A group of three peers is compared with three members of etcd through aetcd, and a folder with SQLite and bare LMDB. The part
+`shared` has four processes on one store, beside SQLite, diskcache, and one process on an exclusive store. The part
 `bulk` loads, scans, backs up, copies and restores much data, beside etcd. All take turns on one disk, and sync every write.
 A ratio is the median of the ratios of the rounds, with the least and the greatest.
 """
@@ -25,7 +26,7 @@ from shardkv.tools.bench import report
 from shardkv.tools.bench.etcd import etcd_members
 from shardkv.tools.bench.generator import BenchError
 
-PARTS = ("cluster", "folder", "bulk")
+PARTS = ("cluster", "folder", "shared", "bulk")
 SHARDKV = Path(sys.executable).with_name("shardkv")
 TURNS = Path(__file__).with_name("compare_turns.py")
 ROOT = Path(__file__).resolve().parents[2]
@@ -114,6 +115,15 @@ def beside_libraries(place: Path, running: ExitStack) -> Iterator[Pair]:
     yield Pair("a folder", ours, "SQLite", Turn("sqlite", place / "sqlite"))
 
 
+def in_four_processes(place: Path, running: ExitStack) -> Iterator[Pair]:
+    if find_spec("diskcache") is None:
+        raise BenchError("diskcache is not installed: `make compare` installs it")
+    title, ours = "four processes, `shared=True`", Turn("several_shared", place / "shared", 4)
+    yield Pair(title, ours, "SQLite", Turn("several_sqlite", place / "shared-sqlite", 4))
+    yield Pair(title, ours, "diskcache", Turn("several_disk_cache", place / "diskcache", 4))
+    yield Pair(title, ours, "one process, exclusive", Turn("folder", place / "exclusive"))
+
+
 def ratio_cells(ours: list[float], other: list[float]) -> str:
     """From the rates of the rounds: the median of their ratios, and the range."""
     ratios = [a / b for a, b in zip(ours, other, strict=True)]
@@ -173,7 +183,7 @@ def describe_machine(place: Path) -> None:
 def compare_calls(place: Path, parts: list[str], rounds: int, seconds: float) -> None:
     """Print the table. Only the servers of one part run at a time."""
     print("\n| from | call | per second | beside | per second | ratio | its range |\n|---|---|--:|---|--:|--:|--:|")
-    for part, pairs_of in (("cluster", beside_etcd), ("folder", beside_libraries)):
+    for part, pairs_of in (("cluster", beside_etcd), ("folder", beside_libraries), ("shared", in_four_processes)):
         if part in parts:
             with ExitStack() as running:
                 pairs = list(pairs_of(place, running))

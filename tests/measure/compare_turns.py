@@ -5,12 +5,14 @@ Prints the puts and the gets per second as JSON. It uses only what a program wou
 
 import asyncio
 import json
+import multiprocessing
 import os
 import random
 import sqlite3
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from functools import partial
 from time import perf_counter
 from typing import Any
 
@@ -23,6 +25,7 @@ VALUE = os.urandom(128)
 KEYS = [b"key%05d" % number for number in range(10_000)]
 
 Call = Callable[[bytes], Any]
+Start = Callable[[], object]
 Caller = Callable[[], Awaitable[None]]
 Together = Callable[[Caller, int], Awaitable[None]]
 
@@ -91,10 +94,23 @@ def etcd(port: str, callers: int, seconds: float) -> list[float]:
     return asyncio.run(turn())
 
 
-def one_by_one(put: Call, get: Call, seconds: float) -> list[float]:
-    for call in (put, get):
-        rate(call, seconds / 20)
-    return [rate(call, seconds) for call in (put, get)]
+def one_by_one(put: Call, get: Call, seconds: float, start: Start = int) -> list[float]:
+    """`start` waits for the other processes."""
+    rates = []
+    for call, its_seconds in ((put, seconds / 20), (get, seconds / 20), (put, seconds), (get, seconds)):
+        start()
+        rates.append(rate(call, its_seconds))
+    return rates[2:]
+
+
+def in_processes(turn: Callable[..., list[float]], where: str, callers: int, seconds: float) -> list[float]:
+    """The sums of the rates of `callers` processes that all put, and then all get."""
+    turn(where, 1, 0.001)  # creates the files
+    context = multiprocessing.get_context("spawn")
+    with context.Manager() as manager, context.Pool(callers) as pool:
+        start = manager.Barrier(callers, timeout=120).wait
+        found = pool.starmap(turn, [(where, 1, seconds, start)] * callers, chunksize=1)
+    return [sum(rates) for rates in zip(*found, strict=True)]
 
 
 def in_thread(where: str, callers: int, seconds: float) -> list[float]:
@@ -115,16 +131,32 @@ def folder(where: str, callers: int, seconds: float) -> list[float]:
         return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds)
 
 
-def sqlite(where: str, callers: int, seconds: float) -> list[float]:
+def shared(where: str, callers: int, seconds: float, start: Start = int) -> list[float]:
+    with shardkv.open_sync(where, shared=True) as kv:
+        kv.put_many(dict.fromkeys(KEYS, VALUE), check=True)
+        return one_by_one(lambda key: kv.put(key, VALUE), kv.get, seconds, start)
+
+
+def disk_cache(where: str, callers: int, seconds: float, start: Start = int) -> list[float]:
+    import diskcache
+
+    with diskcache.Cache(where, sqlite_synchronous=2, eviction_policy="none") as cache:  # 2 is FULL
+        with cache.transact():
+            for key in KEYS if len(cache) < len(KEYS) else ():
+                cache.set(key, VALUE)
+        return one_by_one(lambda key: cache.set(key, VALUE), cache.get, seconds, start)
+
+
+def sqlite(where: str, callers: int, seconds: float, start: Start = int) -> list[float]:
     put, get = "replace into kv values(?, ?)", "select v from kv where k=?"
-    with closing(sqlite3.connect(where, isolation_level=None)) as db:
+    with closing(sqlite3.connect(where, isolation_level=None, timeout=60)) as db:
         db.executescript("pragma journal_mode=wal; pragma synchronous=full")
         db.execute("create table if not exists kv(k primary key, v) without rowid")
         db.execute("begin")
         db.executemany(put, ((key, VALUE) for key in KEYS))
         db.execute("commit")
         return one_by_one(
-            lambda key: db.execute(put, (key, VALUE)), lambda key: db.execute(get, (key,)).fetchone(), seconds
+            lambda key: db.execute(put, (key, VALUE)), lambda key: db.execute(get, (key,)).fetchone(), seconds, start
         )
 
 
@@ -143,7 +175,9 @@ def bare_lmdb(where: str, callers: int, seconds: float) -> list[float]:
         return one_by_one(put, get, seconds)
 
 
+KINDS: dict[str, Callable[[str, int, float], list[float]]]
 KINDS = {turn.__name__: turn for turn in (on_asyncio, on_trio, in_thread, etcd, fill, folder, sqlite, bare_lmdb)}
+KINDS |= {f"several_{turn.__name__}": partial(in_processes, turn) for turn in (shared, sqlite, disk_cache)}
 
 if __name__ == "__main__":
     print(json.dumps(KINDS[sys.argv[1]](sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from shardkv.tools.powercut.campaign import Report
 
 
-TARGETS = ("store", "folder", "peer")
+TARGETS = ("store", "folder", "shared", "peer")
 
 
 @click.command()

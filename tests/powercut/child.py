@@ -77,7 +77,7 @@ def checker(target: str, setup: dict[str, Any]) -> Callable[[Path, dict[str, Any
         from tests.powercut import store
 
         return lambda root, owed: store.check(root, owed, setup["seed"])
-    if target == "folder":
+    if target in ("folder", "shared"):
         from tests.powercut import folder
 
         return lambda root, owed: folder.check(root, owed, setup["seed"])

@@ -44,10 +44,19 @@ def check(root: Path, owed: dict[str, Any], seed: int) -> list[str]:
         return [f"recovery failed: {error}"]
 
 
+def commit(kv: Any, handle: int, number: int, before: Rows, rows: Rows) -> None:
+    """Change the store from `before` to `rows`, and write the marks to `handle`."""
+    from shardkv import txn
+
+    puts = [txn.put(_key(name), value) for name, value in rows.items() if before.get(name) != value]
+    os.write(handle, b"begun %d\n" % number)
+    kv.txn(*puts, *(txn.delete(_key(name)) for name in sorted(before.keys() - rows.keys())))
+    os.write(handle, b"acknowledged %d\n" % number if number else b"created\n")
+
+
 def main(root: Path, marks: Path, seed: int) -> None:
     """Create the store, and use it in several lives."""
     import shardkv
-    from shardkv import txn
 
     handle = os.open(marks, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
     commits = list(enumerate(contents(seed)))
@@ -58,10 +67,7 @@ def main(root: Path, marks: Path, seed: int) -> None:
             direct = kv.opened()._runtime.direct
             for number, rows in commits[start : start + share]:
                 kv.opened()._runtime.direct = None if number % 3 == 2 else direct
-                puts = [txn.put(_key(name), value) for name, value in rows.items() if before.get(name) != value]
-                os.write(handle, b"begun %d\n" % number)
-                kv.txn(*puts, *(txn.delete(_key(name)) for name in sorted(before.keys() - rows.keys())))
-                os.write(handle, b"acknowledged %d\n" % number if number else b"created\n")
+                commit(kv, handle, number, before, rows)
                 before = rows
 
 

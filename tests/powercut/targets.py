@@ -23,7 +23,7 @@ from tests.powercut.peer import RECORDED, PeerWitness, drive
 from tests.powercut.peer_load import GID
 from tests.powercut.store import StoreWitness
 
-STATES = {"store": 2500, "folder": 1500, "peer": 1500}
+STATES = {"store": 2500, "folder": 1500, "shared": 1500, "peer": 1500}
 """How many different states a campaign looks at, unless told otherwise."""
 ROOT_NAME = "disk"
 ABOUT, TRACE = "recording.json", "trace"
@@ -70,10 +70,12 @@ def _peer(folder: Path, seed: int, planted: str) -> dict[str, Any]:
 _MAKERS: dict[str, Callable[[Path, int, str], dict[str, Any]]] = {
     "store": partial(_program, "tests.powercut.store_load"),
     "folder": partial(_program, "tests.powercut.folder"),
+    "shared": partial(_program, "tests.powercut.shared"),
     "peer": _peer,
 }
 _WITNESSES: dict[str, Callable[[], Witness]] = {
     "store": StoreWitness,
     "folder": StoreWitness,
+    "shared": StoreWitness,
     "peer": lambda: PeerWitness(RECORDED),
 }

@@ -87,7 +87,7 @@ def test_a_state_that_kills_its_reader_is_a_finding_and_the_next_is_read_all_the
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 @pytest.mark.system
 class TestWithStrace:
-    @pytest.mark.parametrize(("target", "states"), [("store", 400), ("folder", 200)])
+    @pytest.mark.parametrize(("target", "states"), [("store", 400), ("folder", 200), ("shared", 100)])
     def test_nothing_that_was_acknowledged_is_lost(self, target: str, states: int) -> None:
         code, (report,) = powercut(target, "--states", str(states))
         assert code == 0, report["failures"][:3]

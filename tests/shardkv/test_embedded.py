@@ -20,7 +20,7 @@ import shardkv
 from shardkv import txn
 from shardkv.client.api import Client
 from shardkv.codes import Code
-from shardkv.embedded import FolderServer
+from shardkv.embedded.connection import Connection
 from shardkv.protocol import Method
 from shardkv.store.failpoints import arm
 from shardkv.tools.cli.data import with_client
@@ -262,14 +262,14 @@ async def test_a_key_that_expired_while_the_folder_was_closed_is_missing_at_once
         await kv.put("session", b"ann", ttl=3600)
     time_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 3601 * 10**9)
-    async with FolderServer(tmp_path) as server:
+    async with Connection(tmp_path) as server:
         assert server.look(b"session") is False  # a reader in another thread must wait for the expiry, too
         assert await server.call("", Method.GET, [b"session"]) == [Code.NO_KEY]
         assert server.look(b"session") is None
 
 
 async def test_a_closed_folder_says_so(tmp_path: Path) -> None:
-    server = FolderServer(tmp_path)
+    server = Connection(tmp_path)
     async with server:
         pass
     with pytest.raises(shardkv.Refused, match="closed"):

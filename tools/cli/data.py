@@ -58,8 +58,10 @@ def with_client(folder: Path, connect: str | None, deadline: float | None, work:
 
         async def here() -> T:
             import shardkv
+            from shardkv.store.multi_process import why_not_shareable
 
-            async with shardkv.open(folder, deadline_s=deadline or DEADLINE_S) as kv:
+            shared = not why_not_shareable(folder / "state")  # so that a command keeps no sharing program out
+            async with shardkv.open(folder, deadline_s=deadline or DEADLINE_S, shared=shared) as kv:
                 return await work(kv)
 
         return run(here, blocks=False)

@@ -18,8 +18,8 @@ import pytest
 import trio
 
 import shardkv
-from shardkv import embedded
 from shardkv.client.loop import Loop, loop
+from shardkv.embedded import database
 from shardkv.store.directory import has_owner
 from shardkv.store.writer import ThreadWriter
 from tests.shardkv.served import LIMIT_S, Cluster
@@ -289,7 +289,7 @@ def test_the_event_loop_runs_while_a_folder_opens_and_closes(
             pass
         assert not has_owner(tmp_path / "state")
 
-    monkeypatch.setattr(embedded, "_open_now", after_a_turn(embedded._open_now))
+    monkeypatch.setattr(database, "open_for_keys", after_a_turn(database.open_for_keys))
     monkeypatch.setattr(ThreadWriter, "close", after_a_turn(ThreadWriter.close))
     trio.run(main) if on_trio else asyncio.run(main())
     assert turns == [True, True]

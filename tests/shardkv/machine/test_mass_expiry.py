@@ -109,9 +109,9 @@ def test_four_writers_do_not_outrun_expiry(level: int, keys: int, size: int) -> 
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize(("way", "batches"), [("put_many", 2), ("txn", 2), ("txn", 20)])
 def test_a_folder_that_is_only_open_to_write_keeps_up(way, batches, tmp_path: Path, monkeypatch) -> None:
-    began_ms = embedded._wall_ms()
+    began_ms = embedded.database._wall_ms()
     for day in range(2):
-        monkeypatch.setattr(embedded, "_wall_ms", lambda day=day: began_ms + day * 86_400_000)
+        monkeypatch.setattr(embedded.database, "_wall_ms", lambda day=day: began_ms + day * 86_400_000)
         with shardkv.open_sync(tmp_path) as kv:
             for batch in range(batches):
                 keys = [f"{day}/{batch}/{number}" for number in range(500)]

@@ -117,7 +117,7 @@ def test_both_ways_store_the_same_bytes(tmp_path: Path) -> None:
             kv.put("b", bytes(10_000))
             kv.txn(txn.put("b", bytes(20_000)), txn.put("b", b"short"), txn.delete("a"), txn.add("n", 4))
             kv.put("a", b"again")
-            engine = server_of(kv)._engine
+            engine = server_of(kv)._store._engine
             with engine.read() as view:
                 found.append({table: dict(view.scan(table)) for table in engine.tables})
         assert found[-1]["meta"].pop(b"clock")
@@ -235,7 +235,7 @@ def test_close_waits_for_the_commit_of_another_thread(kv: shardkv.SyncClient, tm
         put = pool.submit(kv.put, "k", b"v")
         assert hangs.wait(30)
         closed = pool.submit(kv.close)
-        until(lambda: server._over)
+        until(lambda: server._server.over)
         go.set()
         assert (put.result(), closed.result()) == (1, None)
     with shardkv.open_sync(tmp_path) as again:
@@ -279,7 +279,7 @@ def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncC
         next(changes)
         for at in itertools.count():
             told = pool.submit(next, changes)
-            until(lambda: server._server.watchers.waiting)
+            until(lambda: server._store.watchers.waiting)
             try:
                 interrupted(lambda at=at: kv.put(f"k{at}", b"v", ttl=ttl), at, ctrl_c)
                 break

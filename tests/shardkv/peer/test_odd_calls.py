@@ -14,7 +14,7 @@ import trio
 from shardkv.codes import Code
 from shardkv.ctrler import api
 from shardkv.ctrler.api import Control
-from shardkv.embedded import FolderServer
+from shardkv.embedded.connection import Connection
 from shardkv.failures import FAILED
 from shardkv.machine.group_machine import GroupMachine
 from shardkv.methods import METHODS, Way
@@ -147,7 +147,7 @@ async def test_a_folder_outlives_odd_arguments_and_commands(tmp_path: Path) -> N
     rng = Random(1)
     calls = [(m, odd) for m in Method for args in examples("")[m] for odd in odd_arguments(args, rng)]
     calls += [(Method.WRITE, Odd([0, 0, 0, 0, *odd.args], odd.wrong)) for odd in odd_commands(rng)]
-    async with FolderServer(tmp_path / "folder") as server:
+    async with Connection(tmp_path / "folder") as server:
         for method, odd in calls:
             with trio.move_on_after(WAIT_S if method == Method.WATCH and not odd.wrong else float("inf")):
                 code = code_of(await server.call("", method, odd.args))

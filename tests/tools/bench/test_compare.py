@@ -19,10 +19,14 @@ def test_a_ratio_is_the_median_of_the_ratios_of_the_rounds():
 
 @pytest.mark.system
 @pytest.mark.process
-@pytest.mark.parametrize(("part", "count"), [("cluster", 10), ("folder", 4)])
+@pytest.mark.parametrize(
+    ("part", "count"), [("cluster", 10), ("folder", 4), pytest.param("shared", 6, marks=pytest.mark.long)]
+)
 def test_each_part_is_measured_and_leaves_nothing(tmp_path, capsys, part, count):
     if part == "cluster" and find_spec("aetcd") is None:
         pytest.skip("aetcd is not installed: `make compare` installs it")
+    if part == "shared" and find_spec("diskcache") is None:
+        pytest.skip("diskcache is not installed: `make compare` installs it")
     main(["--only", part, "--rounds", "1", "--seconds", "0.1", "--dir", str(tmp_path)])
     table = [line.split("|") for line in capsys.readouterr().out.splitlines() if "| put |" in line or "| get |" in line]
     assert len(table) == count

@@ -1,0 +1,96 @@
+"""The embedded store: `open` on Trio and asyncio, `open_sync` in scripts and threads.
+
+It has the calls of `connect` and `connect_sync`, and needs no port. It is a kvsrv that the client calls directly
+(`shardkv.peer.kvsrv_direct`, or with `shared=True` `shardkv.peer.kvsrv_shared`).
+
+    connection    one for each client
+    server        one for each Trio loop that has clients
+    database      one for each process
+    folder        the files
+
+**The guarantees**:
+
+* When a write returns, it is on the disk. After a crash or a power cut, everything is there that was acknowledged.
+* `open` never lets the caller's event loop wait for a commit, or for the opening or closing. With `open_sync`, a write that
+  has none before it is committed in the caller's thread. Writes that wait share a commit.
+* A write that was interrupted or cancelled never takes effect after a later one of its caller.
+* Without `shared=True`, only one process at a time has the store. Others are told which one.
+* If a commit fails, nobody knows whether it is on the disk. The writes that wait for it raise `Maybe`, and every later
+  call raises `Refused`. Open the folder again: its last commit then says what was stored.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+
+from shardkv.client.api import DEADLINE_S, Client, make_group_client
+from shardkv.client.connecting import in_use, only_async_with
+from shardkv.client.sync import SyncClient
+from shardkv.embedded.connection import Connection
+from shardkv.embedded.folder import STAMP as STAMP
+from shardkv.embedded.folder import STATE as STATE
+from shardkv.embedded.folder import check_place
+from shardkv.embedded.folder import is_store as is_store
+from shardkv.embedded.folder import open_folder as open_folder
+from shardkv.errors import Refused
+from shardkv.store.multi_process import why_not_shareable
+from shardkv.user_files import user_path
+
+
+def _place(folder: str | os.PathLike[str], shared: bool) -> Path:
+    if not isinstance(shared, bool):
+        raise TypeError(f"shared must be True or False, not {shared!r:.60}")
+    try:
+        path = user_path(folder).absolute()
+    except ValueError as problem:
+        raise Refused(str(problem)) from problem
+    if shared and (why := why_not_shareable(path / STATE)):
+        raise Refused(f"{path} cannot be opened with shared=True: {why}")
+    return path
+
+
+def _unopened(folder: Path, shared: bool, deadline_s: float | None) -> tuple[Connection, Client]:
+    connection = Connection(folder, shared, deadline_s)
+    # No reply is ever lost, so the server need not remember this client.
+    client = make_group_client(connection, (str(folder),), SystemRandom(), deadline_s=deadline_s, sessions=False)
+    return connection, client
+
+
+@only_async_with
+@asynccontextmanager
+async def open(
+    folder: str | os.PathLike[str], *, deadline_s: float | None = DEADLINE_S, shared: bool = False
+) -> AsyncIterator[Client]:
+    """Open an embedded store, on Trio or asyncio: `async with shardkv.open("notes") as kv`. If the folder does not
+    exist, it is created.
+
+    The store has all calls of `connect`, and needs no server. Each write is on disk when the call returns. A process may
+    open a store any number of times, and the store closes with its last client. Several processes can use it at once
+    if all of them pass `shared=True`, which needs Linux and a local file system.
+
+    Raises `Unavailable` if the store is damaged, or if another process has it and one of the two lacks `shared=True`. Raises
+    `Refused` if there is something else in the folder, or if it cannot be shared on this system.
+    """
+    async with in_use(*_unopened(_place(folder, shared), shared, deadline_s)) as client:
+        yield client
+
+
+def open_sync(
+    folder: str | os.PathLike[str], *, deadline_s: float | None = DEADLINE_S, shared: bool = False
+) -> SyncClient:
+    """Open an embedded store, in a script or a thread: `with shardkv.open_sync("notes") as kv`. Without `with`, the
+    client is closed by `close`, when it is dropped, or at the exit. See `open`.
+
+    The first call opens the store, and a forked process opens it again by itself. So with `shared=True`, a web server may
+    create and use one client before it forks its workers.
+
+    Without `shared=True`, a write is usually committed in the caller's thread. If the disk hangs, it outlasts its deadline,
+    and Ctrl-C takes effect only when the disk has answered."""
+    path = _place(folder, shared)
+    check_place(path)
+    return SyncClient(partial(_unopened, path, shared, deadline_s))

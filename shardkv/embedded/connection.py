@@ -1,0 +1,173 @@
+"""One client's way to the server of an embedded store. It takes the place of the network."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Awaitable, Callable
+from copy import copy
+from math import inf
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Literal, Self
+
+import trio
+
+from shardkv.arguments import deadline_seconds
+from shardkv.client.background import closing
+from shardkv.client.loop import loop
+from shardkv.client.runtime import InProcess
+from shardkv.codes import Code, error
+from shardkv.embedded.server import Call, FolderServer, blocked_text
+from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.protocol import KeyCommand, Method
+from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
+from shardkv.replies import Reply, Versioned, decode_reply
+from shardkv.store.directory import InUse
+from shardkv.store.engine import StoreError
+from shardkv.store.multi_process import ASK_S
+
+_CLOSED = "this client is closed"
+_NO_SPACE = error(Code.NO_SPACE)
+
+
+class _Closed(Refused, RuntimeError):
+    """For a get outside Trio. The manual says `RuntimeError`, but older programs may catch `Refused`."""
+
+
+class Connection(InProcess):
+    """An `RpcClient`. It is open inside an `async with` block."""
+
+    def __init__(self, folder: Path, shared: bool = False, deadline_s: float | None = None) -> None:
+        """`deadline_s` limits how long the opening waits for another process."""
+        self.requests_sent = 0
+        self._folder, self._shared, self._deadline_s = folder, shared, deadline_s
+        self._calls: set[Call] = set()
+        """Those without a reply."""
+        self._is_closed = False
+        self._on_trio = trio.lowlevel.in_trio_run()
+        """Whether the callers are."""
+
+    async def __aenter__(self) -> Self:
+        """Raises `Refused` or `Unavailable`."""
+        self._process = os.getpid()
+        real = Path(os.path.realpath(self._folder))
+        # A client that was dropped or cancelled may still have the store in the other mode. One that is being closed
+        # itself waits for no other, so two never wait for each other.
+        earlier = [other for other in closing.copy() if self._conflicts_with(other.network)]
+        while not (closing.isdisjoint(earlier) or self._is_unwanted()):
+            await trio.sleep(0.001)
+        self._server = FolderServer.join(real, self._shared)
+        try:
+            await self._wait_until_open(self._server)
+        except BaseException:  # tidy: it is raised again
+            await self._server.leave()
+            raise
+        self._store = self._server.store
+        self._manager = trio.open_nursery()
+        self._nursery = await self._manager.__aenter__()
+        return self
+
+    def _conflicts_with(self, other: object) -> bool:
+        return isinstance(other, Connection) and other._shared != self._shared
+
+    def _is_unwanted(self) -> bool:
+        """Whether its client is being closed."""
+        return loop.is_here() and (loop.started().is_ending or any(one.network is self for one in closing.copy()))
+
+    async def _wait_until_open(self, server: FolderServer) -> None:
+        began = time.monotonic()
+        while not server.opened.is_set():
+            with trio.move_on_after(ASK_S if self._shared else inf):
+                await server.opened.wait()
+                break
+            limit_s = deadline_seconds(self._deadline_s)
+            is_late = limit_s is not None and time.monotonic() - began >= limit_s
+            if server.is_blocked and (is_late or self._is_unwanted()):
+                raise Unavailable(blocked_text(server.folder))
+        if (failure := server.failure) is not None:
+            if isinstance(failure.__cause__, InUse):
+                raise Unavailable(f"{failure}, or open the store with shared=True in every process") from None
+            raise copy(failure) from failure.__cause__  # other clients get it, too
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, problem: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            await self._server.leave()
+        finally:
+            self._is_closed = True
+            for call in self._calls:
+                call.ended.set()
+            self._nursery.cancel_scope.cancel()
+            await self._manager.__aexit__(None, None, None)
+
+    # --- as `RpcClient` ----------------------------------------------------------------------------------------------
+
+    async def call(
+        self,
+        address: str,
+        method: int,
+        args: list[Any],
+        *,
+        gid: int | None = None,
+        timeout_s: float = DEFAULT_CALL_TIMEOUT_S,
+        keep: bool = False,
+    ) -> Any:
+        """The reply's body. Requests are never lost here, so this waits until there is a reply, whatever `timeout_s`
+        says. Raises `Maybe` or `Refused` if there will be none."""
+        await trio.lowlevel.checkpoint_if_cancelled()  # its caller may have made the next write already
+        self._check()
+        self.requests_sent += 1
+        call, server = Call(method, args), self._server
+        self._calls.add(call)
+        server.calls.add(call)
+        try:
+            server.handler.on_requests((call,))
+            await call.ended.wait()
+        except StoreError as problem:
+            raise Refused(str(problem)) from problem
+        finally:
+            call.gone = True
+            self._calls.discard(call)
+            server.calls.discard(call)
+        if call.body is None:
+            raise (Maybe if method == Method.WRITE else Refused)(server.over or _CLOSED)
+        if server.shortage and call.body == _NO_SPACE:
+            raise Unavailable(f"{self._folder} is {server.shortage}")
+        return call.body
+
+    def _check(self) -> None:
+        if self._process != os.getpid():
+            raise RuntimeError("this folder was opened in the parent process, before a fork: open it again")
+        if self._is_closed or self._server.over:
+            raise Refused(self._server.over or _CLOSED)
+
+    def start_soon(self, work: Callable[[], Awaitable[None]]) -> None:
+        """See `RpcClient.start_soon`."""
+        if not self._nursery.cancel_scope.cancel_called:
+            self._nursery.start_soon(contained, work)
+
+    # --- without a request -------------------------------------------------------------------------------------------
+
+    def look(self, key: bytes) -> Versioned | Literal[False] | None:
+        """See `DirectKvServer.look`. A request would take ten times as long."""
+        if self._is_closed:
+            if self._on_trio:
+                return False
+            loop.end_a_daemon()
+            raise _Closed(_CLOSED)
+        return self._store.look(key)
+
+    def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
+        """See `DirectKvServer.write`. It waits for the disk, also beyond the deadline. Raises `Maybe`."""
+        if self._is_closed or (deadline_s is not None and not deadline_s > 0):
+            return None
+        try:
+            reply = self._store.write(command)
+        except StoreError as failure:
+            raise Maybe(f"{failure}; open the folder again") from failure
+        if reply is None:
+            return None
+        self.requests_sent += 1
+        return decode_reply(reply, 1)

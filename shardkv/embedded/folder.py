@@ -1,0 +1,97 @@
+"""The files of an embedded store. As in a kvsrv, the database is in FOLDER/state/."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+from shardkv.errors import Refused, Unavailable
+from shardkv.machine.kv_machine import KvMachine, kvsrv_tables
+from shardkv.peer.disk import open_shrunk
+from shardkv.peer.kvsrv import time_at_start
+from shardkv.places import MANIFEST_FILE
+from shardkv.raftlog.storage import format_of, mark_level
+from shardkv.store.directory import names_in_use
+from shardkv.store.engine import CannotOpen, FormatMismatch, StoreError
+from shardkv.store.lmdb_engine import TEMPORARY_SUFFIX, LmdbEngine
+from shardkv.store.stamp import Stamp, read_stamp
+
+STATE = "state"
+STAMP = Stamp("state", cluster=bytes(16), gid=0, peer=0, incarnation=0)
+"""The stamp of every such folder. It belongs to no cluster."""
+TABLES = kvsrv_tables(KvMachine())
+LEVEL = 2
+"""The level of a folder. Level 3 changes only the log, and a folder has none. So older builds can still open it."""
+
+
+def is_store(folder: Path) -> bool:
+    """Whether the folder looks like one that `open` has made."""
+    return (folder / STATE).is_dir() and not (folder / "log").exists()
+
+
+def check_place(folder: Path) -> None:
+    """Raise `Refused` if this is the place of something else."""
+    if not folder.exists():
+        return
+    if not folder.is_dir():
+        raise Refused(f"{folder} is a file: give the name of a folder")
+    names = {name for name in names_in_use(folder) if not name.startswith(".")}
+    if MANIFEST_FILE in names:
+        raise Refused(f"{folder} belongs to a cluster: use shardkv.connect")
+    if {"log", STATE} <= names:
+        raise Refused(
+            f"{folder} belongs to a cluster, as one peer: give the cluster's directory to --dir or shardkv.connect"
+        )
+    others = names - {STATE + TEMPORARY_SUFFIX}
+    if others and STATE not in names:
+        raise Refused(f"{folder} has other files, such as {min(others)!r:.60}: give a new folder")
+
+
+@contextmanager
+def as_client_errors() -> Iterator[None]:
+    """Turn the errors of opening a database into `Refused` and `Unavailable`."""
+    try:
+        yield
+    except FormatMismatch as other:
+        raise Refused(str(other)) from other
+    except (StoreError, OSError) as problem:
+        raise Unavailable(str(problem)) from problem
+
+
+def open_folder(folder: Path) -> LmdbEngine:
+    """Open the database of a store exclusively, and create it if there is nothing. Raises `Refused` if this is the place of
+    something else, and `Unavailable` if the store is in use or damaged, or cannot be written."""
+    with as_client_errors():
+        create_if_missing(folder)
+        return open_shrunk(folder / STATE, TABLES, STAMP)
+
+
+def create_if_missing(folder: Path) -> None:
+    """Raises `Refused`, `StoreError` or `OSError`."""
+    check_place(folder)
+    state = folder / STATE
+    try:
+        if not state.exists():
+            LmdbEngine.create(state, TABLES, STAMP, partial(mark_level, level=LEVEL))
+    except CannotOpen:
+        if not state.exists():  # otherwise another process was faster
+            raise
+
+
+def open_for_keys(folder: Path) -> LmdbEngine:
+    """Open a folder to read and write its keys. It has no peers to wait for, so it moves to its level at once."""
+    engine = open_folder(folder)
+    try:
+        with engine.read() as view:
+            KvMachine().alarm(view)  # a server cannot start if these records are damaged
+            time_at_start(KvMachine(), view, 0)
+            stamp = read_stamp(view, str(folder / STATE))
+        if stamp.version < format_of(LEVEL):
+            with engine.write() as txn:
+                mark_level(txn, LEVEL)
+    except StoreError as problem:
+        engine.close()
+        raise Unavailable(str(problem)) from problem
+    return engine

@@ -1,0 +1,247 @@
+"""The server of an embedded store. All clients in one Trio loop share it, and so their writes share commits.
+
+Clients on asyncio and in threads run in shardkv's background loop. A client on Trio has its server in the program's own
+loop, so its writes pass no extra thread, and keys expire by that loop's clock. The server is a system task: it belongs to
+no client, and ends after its last one.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from shardkv.client.loop import loop
+from shardkv.codes import MAX_REASON_CHARS, Code, error
+from shardkv.embedded.database import Database, acquire
+from shardkv.embedded.folder import LEVEL, STATE, as_client_errors
+from shardkv.errors import leaves
+from shardkv.machine.kv_machine import KvMachine
+from shardkv.peer.disk import STATE_STALL_S, watch_disk
+from shardkv.peer.kvsrv_direct import DirectKvServer
+from shardkv.peer.kvsrv_shared import SharedCommon, SharedKvServer
+from shardkv.peer.server import GroupServer
+from shardkv.peer.shared_lock_queues import SharedLockQueues
+from shardkv.peer.suspends import clock_with_suspends
+from shardkv.raftlog.net.access import Role
+from shardkv.raftlog.net.base import report
+from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError
+from shardkv.store.lmdb_engine import LmdbEngine
+from shardkv.store.multi_process import lock_holder
+from shardkv.store.writer import CLOSE_S
+
+WARN_S = 2.0
+"""A write that has waited this long for another process is logged."""
+
+_servers: trio.lowlevel.RunVar[dict[tuple[Path, bool], FolderServer]] = trio.lowlevel.RunVar("embedded stores")
+
+
+class _Machine(KvMachine):
+    """Tells a reader about a damaged record. In a server, the process would end."""
+
+    def read(self, txn: ReadTxn, method: int, args: Any, now_ms: int = 0) -> list[Any]:
+        """See `VersionedMachine.read`."""
+        try:
+            return super().read(txn, method, args, now_ms)
+        except CorruptRecord as damage:
+            return error(Code.REFUSED, str(damage)[:MAX_REASON_CHARS])
+
+
+class Call:
+    """A request (`shardkv.raftlog.net.base.Request`) whose sender is in this process."""
+
+    role = Role.WRITE
+    token = b""
+
+    def __init__(self, method: int, args: list[Any]) -> None:
+        self.method = method
+        self.args = args
+        self.gone = False
+        self.ended = trio.Event()
+        self.body: Any = None
+        """The reply. None if there will be none."""
+
+    def rest(self, *, resting: bool) -> None:
+        """See `Request.rest`. There are no limits here."""
+
+    def postpone(self, again: Callable[[], None]) -> bool:
+        """There is always room for the reply."""
+        return False
+
+    def reply(self, body: Any) -> None:
+        """Wake the caller."""
+        self.body = body
+        self.ended.set()
+
+
+def blocked_text(folder: Path) -> str:
+    """What to tell somebody who has waited long for the write lock."""
+    return f"{folder} is locked by {lock_holder(folder / STATE)}, which may be stopped: resume or kill that process"
+
+
+class FolderServer:
+    """Get it with `join`, and give it back with `leave`. It can be used once it is `opened` without a `failure`."""
+
+    store: DirectKvServer
+    handler: GroupServer
+
+    def __init__(self, folder: Path, shared: bool) -> None:
+        self.folder = folder
+        self.opened = trio.Event()
+        self.failure: Exception | None = None
+        self.is_blocked = False
+        """The opening has had to wait for somebody else."""
+        self.calls: set[Call] = set()
+        """Those without a reply."""
+        self.over = ""
+        """Why there are no more replies."""
+        self.shortage = ""
+        """What was last short, the disk or the map, and what helps."""
+        self._shared = shared
+        self._process = os.getpid()
+        self._database: Database | None = None
+        self._queues: SharedLockQueues | None = None
+        self._clients = 0
+        self._unused, self._closed = trio.Event(), trio.Event()
+        self._tasks = trio.CancelScope()
+
+    @classmethod
+    def join(cls, folder: Path, shared: bool) -> FolderServer:
+        """The server of this loop for a real path. It is started if there is none."""
+        _servers.set(servers := _servers.get({}))
+        server = servers.get((folder, shared))
+        if server is None or not server._takes_clients():
+            server = servers[folder, shared] = cls(folder, shared)
+            trio.lowlevel.spawn_system_task(server._live, context=copy_context())
+        server._clients += 1
+        return server
+
+    def _takes_clients(self) -> bool:
+        if not self._clients or self.over or self.failure or self._process != os.getpid():
+            return False
+        return self._database is None or self._database.is_usable()
+
+    async def leave(self) -> None:
+        """The last client waits until the server has ended, even if it is cancelled."""
+        self._clients -= 1
+        if not self._clients:
+            self._unused.set()
+            with trio.CancelScope(shield=True):
+                await self._closed.wait()
+
+    def _keep_waiting(self) -> bool:
+        self.is_blocked = True
+        return self._clients > 0
+
+    async def _live(self) -> None:
+        try:
+            # With a limiter of its own: the program's threads may be waiting for this store.
+            opening = partial(acquire, self.folder, self._shared, clock_with_suspends(), self._keep_waiting)
+            self._database = await trio.to_thread.run_sync(opening, limiter=trio.CapacityLimiter(1))
+            try:
+                await self._serve(self._database)
+            finally:
+                await self._close(self._database)
+        except Exception as error:  # noqa: BLE001  # tidy: an error of a system task would end the whole loop
+            self.failure = error
+            if self.opened.is_set():
+                report("an embedded store has failed, and is closed", error)
+        finally:
+            if _servers.get().get((self.folder, self._shared)) is self:
+                del _servers.get()[self.folder, self._shared]
+            self.opened.set()
+            self._closed.set()
+
+    async def _serve(self, database: Database) -> None:
+        machine = _Machine()
+        with as_client_errors():
+            kind = SharedKvServer if self._shared else DirectKvServer
+            self.store = kind(machine, database.common, LEVEL, self._fail, self.calls)
+        self.handler = GroupServer(self.store, machine, lambda peer: None, log=report)
+        self.store.watchers = self.handler.watchers
+        if isinstance(database.common, SharedCommon):
+            self.handler._locks = self._queues = SharedLockQueues(
+                database.common.engine, self.store, machine, self.handler.watchers, self.handler.not_leader, report
+            )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run, database.common.engine)
+            await self._unused.wait()
+            if self._process == os.getpid() and not self.over:
+                with suppress(StoreError), trio.move_on_after(CLOSE_S, shield=True):
+                    self.store.close()
+                    await self.store.drain()
+            self._end("this client is closed")
+
+    async def _close(self, database: Database) -> None:
+        def close() -> None:
+            if hasattr(self, "store"):
+                self.store.close_writer()
+            database.release()
+
+        self._end("this client is closed")
+        if self._process != os.getpid():
+            return
+        if hasattr(self, "store"):
+            database.common.servers.discard(self.store)
+        if self._queues is not None:
+            self._queues.close()
+        if loop.is_here():  # not in a new thread: an exiting process may get none
+            close()
+        else:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(close, limiter=trio.CapacityLimiter(1))
+
+    async def _run(self, engine: LmdbEngine) -> None:
+        """What a kvsrv does beside its requests."""
+
+        def short(text: str) -> None:
+            self.store.no_space, self.shortage = bool(text), text or self.shortage
+
+        self.opened.set()  # the disk is checked before any client runs
+        with self._tasks:
+            try:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self.handler.watchers.run)
+                    nursery.start_soon(self.store.follow_alarms)
+                    if isinstance(self.store, SharedKvServer):
+                        nursery.start_soon(self.store.poll)
+                        nursery.start_soon(self._warn_if_blocked, self.store)
+                    await watch_disk(
+                        self.folder,
+                        (engine,),
+                        ((self.store if isinstance(self.store, SharedKvServer) else self.store.writer, STATE_STALL_S),),
+                        on_shortage=short,
+                        trouble=lambda text: None,
+                        fatal=self._fail,
+                    )
+            except* StoreError as problems:  # a commit has just failed
+                self._fail(leaves(problems)[0])
+
+    async def _warn_if_blocked(self, store: SharedKvServer) -> None:
+        was_blocked = False
+        while True:
+            await trio.sleep(WARN_S / 2)
+            if (is_blocked := store.waited_s() >= WARN_S) and not was_blocked:
+                logging.getLogger("shardkv").warning("shardkv: writes are waiting: %s", blocked_text(self.folder))
+            was_blocked = is_blocked
+
+    def _fail(self, why: BaseException) -> None:
+        """End this server and the others of its database."""
+        if not self.over and self._database is not None:
+            self._end(f"{why}; open the folder again")
+            self.store.writer.fence()
+            self._database.common.fail(str(why))
+
+    def _end(self, why: str) -> None:
+        """Answer nothing any more."""
+        self.over = self.over or why
+        self._tasks.cancel()
+        for call in self.calls:
+            call.ended.set()

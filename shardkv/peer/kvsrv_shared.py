@@ -1,0 +1,224 @@
+"""A kvsrv whose database other processes write, too (`shared=True`, `shardkv.store.multi_process`).
+
+The processes keep two things in the engine's scratch space, and change them only while they hold the write lock:
+
+* **The clock.** Each commit stores its time together with the machine's boot clock, and all processes count on from there. So
+  they agree on when a key expires, whenever they started and however the wall clock was set.
+* **The keys of the last changes**, in a ring, for watches. A writer fills the slots before its commit, and a reader looks
+  only at the slots of committed changes. If a writer dies in between, the next one fills the same slots.
+
+Nobody is told of another process's commit. A server polls for it, and does so often only while a watch or a lock waits.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from struct import Struct
+from typing import Any, TypeVar
+
+import trio
+
+from shardkv.limits import MAX_KEY_BYTES
+from shardkv.machine.watches import RECENT_KEYS, RecentKeys
+from shardkv.peer.kvsrv import Item
+from shardkv.peer.kvsrv_direct import Common, DirectKvServer
+from shardkv.protocol import KeyCommand
+from shardkv.raftlog.group_clock import GroupClock
+from shardkv.raftlog.machine import Alarm, AppliedAt, NotLeader, Unknown
+from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
+from shardkv.store.multi_process import MultiProcessEngine
+from shardkv.store.records import OVERHEAD_BYTES, open_record, seal, u16, u64
+
+T = TypeVar("T")
+
+POLL_S = 0.02
+"""How often a server looks for commits of other processes while a watch or a lock waits."""
+IDLE_POLL_S = 1.0
+"""How often it looks otherwise. It may have to remove the expired keys of a process that has ended."""
+BLOCKED_S = 0.5
+"""A server that closes does not wait for a commit that has waited this long for the write lock."""
+
+_TIME = Struct("=dd")
+_RING = 64
+_SLOT_BYTES = 2 + OVERHEAD_BYTES + MAX_KEY_BYTES
+
+
+def boot_s() -> float:
+    """A monotonic clock that counts suspends, and is the same in all processes."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+class SharedClock(GroupClock):
+    """The clock of all sharers. Only `advance` moves it towards the wall clock."""
+
+    def __init__(self, engine: MultiProcessEngine, wall_ms: Callable[[], int], own: GroupClock) -> None:
+        """The caller holds the write lock. `own` runs on `boot_s`, and has the time with which the first sharer begins."""
+        self._engine, self._own = engine, own
+        if not engine.read_scratch(0, 1):
+            self._publish()
+        super().__init__(boot_s, wall_ms, own._stored)
+
+    def _publish(self) -> None:
+        self._engine.write_scratch(0, seal("clock", b"", _TIME.pack(*self._own._known)))
+
+    def _published(self) -> tuple[float, float]:
+        for _ in range(1000):  # a concurrent write can tear a read
+            try:
+                return _TIME.unpack(
+                    open_record("clock", b"", self._engine.read_scratch(0, OVERHEAD_BYTES + _TIME.size))
+                )
+            except CorruptRecord:
+                time.sleep(0.001)
+        raise StoreError(f"{self._engine.path} has an unreadable owner.lock: close the store in all processes first")
+
+    def followed_ms(self) -> int:
+        """The present time. Any thread may ask. Raises `StoreError`."""
+        self._known = self._published()
+        return super().followed_ms()
+
+    time_ms = followed_ms
+
+    def advance(self) -> int:
+        """The time of a commit. The caller holds the write lock."""
+        self._own._known = self._published()
+        time_ms = self._own.time_ms()
+        self._publish()
+        return time_ms
+
+
+class SharedCommon(Common):
+    """See `Common`. Create it while holding the write lock."""
+
+    engine: MultiProcessEngine
+    clock: SharedClock
+
+    def __init__(self, engine: MultiProcessEngine, wall_ms: Callable[[], int]) -> None:
+        super().__init__(engine, wall_ms, boot_s)
+        self.clock = SharedClock(engine, wall_ms, self.clock)
+        self.writable = engine
+        self._catching_up = threading.Lock()
+
+    def publish(self, after: int) -> None:
+        """Before a commit: put its changes, those after number `after`, into the ring."""
+        recent = self.recent[0]
+        # A process that joins later asks for no earlier change.
+        if recent.last == after or not self.engine.has_company():
+            return
+        keys = recent.newest(recent.last - after)
+        first = recent.last - len(keys) + 1
+        slots = [(u16(len(key)) + seal("ring", u64(n), key)).ljust(_SLOT_BYTES) for n, key in enumerate(keys, first)]
+        start = first % RECENT_KEYS
+        self.engine.write_scratch(_RING + start * _SLOT_BYTES, b"".join(slots[: RECENT_KEYS - start]))
+        self.engine.write_scratch(_RING, b"".join(slots[RECENT_KEYS - start :]))
+
+    def catch_up(self, upto: int) -> None:
+        """Learn the keys of the committed changes up to number `upto`, as far as the ring still has them."""
+        with self._catching_up:
+            recent = self.recent[0]
+            if recent.last < upto:
+                found = self._read_ring(max(recent.last, upto - RECENT_KEYS) + 1, upto)
+                if recent.last != upto - len(found):
+                    recent = RecentKeys(recent.scope, upto - len(found))
+                recent.add_all(found)
+                self.recent[0] = recent
+
+    def _read_ring(self, first: int, last: int) -> list[tuple[int, bytes]]:
+        """These changes, without the oldest ones if their slots were overwritten."""
+        start, count = first % RECENT_KEYS, last - first + 1
+        data = self.engine.read_scratch(_RING + start * _SLOT_BYTES, count * _SLOT_BYTES)
+        if start + count > RECENT_KEYS:
+            data += self.engine.read_scratch(_RING, (start + count - RECENT_KEYS) * _SLOT_BYTES)
+        found = []
+        with suppress(CorruptRecord):
+            for number in range(last, first - 1, -1):
+                at = (number - first) * _SLOT_BYTES + 2
+                length = OVERHEAD_BYTES + int.from_bytes(data[at - 2 : at])
+                found.append((number, open_record("ring", u64(number), data[at : at + length])))
+        return found[::-1]
+
+
+class SharedKvServer(DirectKvServer):
+    """All its writes go through the writer thread, so a caller never waits for the write lock itself."""
+
+    _common: SharedCommon
+
+    def __init__(self, *args: Any) -> None:
+        """See `DirectKvServer`."""
+        self._was_read = trio.Event()
+        """A request reads before it begins to wait."""
+        self._has_left = False
+        super().__init__(*args)
+
+    def write(self, command: KeyCommand) -> None:
+        """The caller must send a request."""
+
+    def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
+        if self._has_left:  # its callers may have made later writes through another client
+            return [], None
+        before = self._last_change(txn)
+        found = super()._apply(txn, batch, AppliedAt(at.position, self._common.clock.advance(), at.level))
+        self._common.publish(before)
+        return found
+
+    def _last_change(self, txn: ReadTxn) -> int:
+        self._common.catch_up(last := super()._last_change(txn))
+        return last
+
+    @property
+    def view(self) -> ReadTxn:
+        """See `KvServer.view`."""
+        self._was_read.set()
+        return super().view
+
+    def when_readable(
+        self, read: Callable[[ReadTxn], T], done: Callable[[T | NotLeader | Unknown], Any], **options: Any
+    ) -> None:
+        """See `KvServer.when_readable`."""
+
+        def caught_up(txn: ReadTxn) -> T:
+            self._last_change(txn)
+            return read(txn)
+
+        self._was_read.set()
+        super().when_readable(caught_up, done, **options)
+
+    async def poll(self) -> None:
+        """Notice the commits of other processes, forever."""
+        seen = 0
+        while True:
+            if not (self.watchers and self.watchers.waiting):
+                self._was_read = trio.Event()
+                with trio.move_on_after(IDLE_POLL_S):
+                    await self._was_read.wait()
+            await trio.sleep(POLL_S)
+            if (last := self._engine.last_txnid()) != seen:
+                seen = last
+                self.refresh()
+
+    def waited_s(self) -> float:
+        """See `MultiProcessEngine.waited_s`."""
+        return self._common.engine.waited_s()
+
+    @property
+    def busy_since(self) -> float | None:
+        """As `Writer.busy_since`, but a wait for the write lock does not count: that is no hanging disk."""
+        return None if self.waited_s() else self.writer.busy_since
+
+    @property
+    def finished(self) -> int:
+        """See `Writer.finished`."""
+        return self.writer.finished
+
+    async def drain(self) -> None:
+        """See `DirectKvServer.drain`. It gives up if another process keeps the write lock."""
+        while self.writer.busy_since is not None and self.waited_s() < BLOCKED_S:
+            with trio.move_on_after(POLL_S):
+                await self.writer.drain()
+
+    def close_writer(self) -> None:
+        """Its thread may be waiting for the write lock. The engine's `close` waits for a commit that has begun."""
+        self._has_left = True
+        self._thread_writer.close(0)

@@ -1,0 +1,84 @@
+"""Lock queues that give way to the waiters of other processes (`shared=True`).
+
+Each process has its own queues. It learns at once that one of its own clients has released a lock, but others only when they
+poll. So a busy process could keep a lock forever. To prevent that, each queue shows when its first waiter arrived, by
+locking one byte of owner.lock: its *ticket*. The kernel removes the tickets of a process that dies.
+
+As in `LockQueues`, this only decides who tries. The key alone grants the lock.
+"""
+
+from __future__ import annotations
+
+import fcntl
+from contextlib import suppress
+from typing import Any
+from zlib import crc32
+
+from shardkv.peer.kvsrv_shared import POLL_S, boot_s
+from shardkv.peer.lock_queues import LockQueues, _Queue, _Waiter
+from shardkv.store.directory import lock_range, locked_by_others
+from shardkv.store.multi_process import MultiProcessEngine
+
+STARVED_S = 0.05
+"""A queue gives way only to a waiter that has waited this long. Passing a lock to another process takes a poll."""
+GIVE_WAY_S = 0.1
+"""How long it leaves a free lock to that waiter, whose process may be stopped."""
+
+_KEY_BITS, _TIME_BITS = 22, 40
+
+
+def _ticket(key: bytes, arrived_s: float) -> int:
+    return (1 + crc32(key) % (1 << _KEY_BITS) << _TIME_BITS) + int(arrived_s * 1000)
+
+
+class SharedLockQueues(LockQueues):
+    """See `LockQueues` for the other arguments."""
+
+    def __init__(self, engine: MultiProcessEngine, *args: Any) -> None:
+        super().__init__(*args)
+        self._engine = engine
+        self._tickets: dict[bytes, tuple[_Waiter, int]] = {}
+        self._free_since: dict[bytes, float] = {}
+        self._gave_way = False
+
+    def _advance(self, queue: _Queue, _position: int = 0) -> None:
+        key, self._gave_way = queue.watch.prefix, False
+        if self._queues.get(key) is queue:
+            super()._advance(queue)
+            if not self._gave_way:
+                self._free_since.pop(key, None)
+            self._show(key, _first(queue))
+
+    def _offer(self, queue: _Queue, now: float) -> float:
+        key, first = queue.watch.prefix, _first(queue)
+        self._show(key, first)
+        if queue.offered is None and first is not None:
+            since = self._free_since.setdefault(key, now)
+            until = min(since + GIVE_WAY_S, (since + first.deadline) / 2)
+            start, stop = _ticket(key, 0), min(self._tickets[key][1], _ticket(key, boot_s() - STARVED_S))
+            if now < until and locked_by_others(self._engine.owner, start, stop - start):
+                self._gave_way = True
+                return min(until, now + POLL_S)
+        return super()._offer(queue, now)
+
+    def _show(self, key: bytes, first: _Waiter | None) -> None:
+        """A ticket has the time at which its waiter became the first."""
+        if key in self._tickets and self._tickets[key][0] is not first:
+            self._set(fcntl.F_UNLCK, self._tickets.pop(key)[1])
+        if key not in self._tickets and first is not None:
+            self._tickets[key] = first, _ticket(key, boot_s())
+            self._set(fcntl.F_RDLCK, self._tickets[key][1])
+
+    def _set(self, kind: int, ticket: int) -> None:
+        if not self._engine._over:
+            with suppress(OSError):  # the lock is then only less fair
+                lock_range(self._engine.owner, kind, ticket, 1)
+
+    def close(self) -> None:
+        """Remove all tickets."""
+        for key in list(self._tickets):
+            self._show(key, None)
+
+
+def _first(queue: _Queue) -> _Waiter | None:
+    return next(iter(queue.waiters.values()), None)

@@ -1,0 +1,52 @@
+"""LMDB environments that a forked process has inherited, and must leave alone.
+
+Closing one would free the parent's slots in the table of readers, so a writer could reuse pages that the parent is
+reading. It would also wait forever for calls of the parent's threads. So the child never closes it, and opens the files a
+second time. LMDB allows that, because POSIX locks are not inherited. Only py-lmdb's list of open files does not know about
+forks.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+abandoned: set[Path] = set()
+"""The real paths of such environments."""
+_patching: dict[int, threading.Lock] = {}
+
+
+def pin(env: object, until: ExitStack | None = None) -> None:
+    """Keep Python from freeing, and thereby closing, an environment. This also holds at the exit of a forked process."""
+    import ctypes  # slow to load
+
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(env))
+    if until is not None:
+        until.callback(ctypes.pythonapi.Py_DecRef, ctypes.py_object(env))
+
+
+@contextmanager
+def beside_abandoned(path: Path) -> Iterator[None]:
+    """In this block, py-lmdb opens the path even if it is `abandoned`. A version that lists its files in another way
+    refuses, with "already open in this process"."""
+    listing: Any = sys.modules.get("lmdb._envid")
+    if not (abandoned and path.resolve() in abandoned and hasattr(listing, "_file_key")):
+        yield
+        return
+    with _patching.setdefault(os.getpid(), threading.Lock()):
+        file_key = listing._file_key
+
+        def key_in_this_process(file: str) -> object:
+            key = file_key(file)
+            return (key, os.getpid()) if key and Path(file).parent == path else key
+
+        listing._file_key = key_in_this_process
+        try:
+            yield
+        finally:
+            listing._file_key = file_key

@@ -1,0 +1,254 @@
+"""A database that several processes have open for writing. They are called *sharers*.
+
+* Each sharer holds owner.lock shared (`share_ownership`), which keeps exclusive owners out.
+* **Every write transaction, and every opening, holds the *write lock***: an `flock` on the database's directory. LMDB's own
+  mutex is not enough. It does not cover extending the file, py-lmdb sometimes waits for it while holding the GIL, and an
+  environment cannot be closed while a thread waits for it. The kernel frees the lock when its holder dies.
+* The first sharer chooses the size of the map for all, so no process outgrows the map of another.
+* owner.lock also holds what the sharers tell each other. It is never synced, and each first sharer empties it. Bytes 0 to
+  19 are a process id for messages, JSON with the first sharer's choices follows, and the *scratch* space begins at
+  `_SCRATCH`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from shardkv.store import inherited
+from shardkv.store.data_file import FAILED_FILE, failed_commit, read_file_sizes
+from shardkv.store.directory import (
+    SHARERS,
+    end_ownership,
+    has_sharers,
+    hold_lmdb_locks,
+    locked_by_others,
+    owned,
+    share_ownership,
+)
+from shardkv.store.engine import CannotOpen, StoreError, WriteTxn
+from shardkv.store.lmdb_engine import LmdbEngine, _open, _open_env, _opening
+from shardkv.store.map_size import map_size
+from shardkv.store.stamp import Stamp, check_stamp, read_stamp
+from shardkv.store.writer import CLOSE_S
+
+MAX_READERS = 4096
+"""Of all processes together. A process keeps one or two slots, and uses one more for each further concurrent read."""
+READER_CHECK_WRITES = 64
+"""After so many of its writes, a process frees the slots of dead readers. Until then they keep pages from being reused."""
+ASK_S = 0.05
+"""How often an opener that waits asks whether it is still wanted."""
+
+_PID_BYTES, _SCRATCH = 20, 512
+_REMOTE = (
+    "nfs",
+    "cifs",
+    "smb",
+    "9p",
+    "virtiofs",
+    "vboxsf",
+    "prl_fs",
+    "fakeowner",
+    "fuse",
+    "ceph",
+    "afs",
+    "lustre",
+    "gpfs",
+)
+"""How the names of file systems begin whose locks or memory maps may not be coherent."""
+
+
+def why_not_shareable(path: Path) -> str:
+    """Why processes cannot safely share a database at this place, which need not exist. Empty if they can."""
+    if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
+        return "it needs Linux"
+    try:
+        _system()
+        kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
+    except OSError as error:
+        return f"{error.filename} cannot be read"
+    return f"it needs a local file system, and this one is {kind}" if kind.startswith(_REMOTE) else ""
+
+
+def _file_system(path: Path) -> str:
+    device = path.stat().st_dev
+    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n"):
+        fields = line.split(b" ")
+        if fields[2:3] == [b"%d:%d" % (os.major(device), os.minor(device))]:
+            return os.fsdecode(fields[fields.index(b"-") + 1])
+    return ""  # such as a subvolume of Btrfs
+
+
+def _system() -> str:
+    """Equal for processes that have the same process ids, which LMDB relies on, and the same boot clock."""
+    spaces = [Path("/proc/self/ns", name) for name in ("pid", "time")]
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return " ".join([boot, *(str(space.readlink()) for space in spaces if space.is_symlink())])
+
+
+@contextmanager
+def write_lock(path: Path, keep_waiting: Callable[[], bool] | None = None) -> Iterator[None]:
+    """Hold the write lock. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting` returns False."""
+    handle = owned(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    try:
+        if keep_waiting is None:
+            fcntl.flock(handle, fcntl.LOCK_EX)
+        elif not _locked(handle, keep_waiting):
+            raise CannotOpen(f"{path} is locked by another process")
+        yield
+    finally:
+        fcntl.flock(handle, fcntl.LOCK_UN)  # a process that is being forked has a copy of the descriptor
+        end_ownership(handle)
+
+
+def _locked(handle: int, keep_waiting: Callable[[], bool]) -> bool:
+    """`flock` has no timeout, and polling would starve behind busy writers. So another thread waits, with a copy of the
+    descriptor. If the caller has closed its own by then, closing the copy frees the lock again."""
+
+    def wait(ended: threading.Event, copy: int) -> None:
+        with suppress(OSError):
+            fcntl.flock(copy, fcntl.LOCK_EX)
+        end_ownership(copy)
+        ended.set()
+
+    while True:
+        with suppress(BlockingIOError):
+            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        ended = threading.Event()
+        threading.Thread(target=wait, args=(ended, owned(os.dup(handle))), name="shardkv lock", daemon=True).start()
+        while not ended.wait(ASK_S):
+            if not keep_waiting():
+                return False
+
+
+def lock_holder(path: Path) -> str:
+    """Who has the write lock, for a message."""
+    with suppress(OSError):
+        inode = f":{path.stat().st_ino}"
+        for fields in map(str.split, Path("/proc/locks").read_text().splitlines()):
+            if fields[1] == "FLOCK" and fields[5].endswith(inode):
+                return f"process {fields[4]}"
+    return "another process"
+
+
+class MultiProcessEngine(LmdbEngine):
+    """The engine of one sharer. Any number of threads may call `write`, which waits for the write lock."""
+
+    def __init__(self, path: Path, env: Any, tables: Sequence[str], locks: ExitStack, owner: int) -> None:
+        super().__init__(path, env, tables, locks)
+        self.owner = owner
+        """The descriptor of owner.lock."""
+        self.waiting: dict[int, float] = {}
+        """The threads that wait for the write lock, and since when by `time.monotonic`."""
+        self._writes = count(1)
+        self._failed_file = str(path / FAILED_FILE)
+        self._close_s = CLOSE_S
+
+    @classmethod
+    def join(
+        cls, path: Path, tables: Sequence[str], expected: Stamp, check: Callable[[], object]
+    ) -> MultiProcessEngine:
+        """Become a sharer. The caller holds the write lock. If there is no other sharer, `check` is called first: it must
+        open the database exclusively, which checks and repairs the file, and close it. Raises as `LmdbEngine.open`."""
+        real = path.resolve()
+        if (before := _open.get(real)) is not None:
+            if before._pid == os.getpid():
+                raise CannotOpen(f"{path} is open in this process already")
+            before._abandon()
+        with _opening(path), ExitStack() as undo:
+            if not has_sharers(path):
+                check()
+            locks = undo.enter_context(ExitStack())
+            owner, is_first = share_ownership(path)
+            locks.callback(end_ownership, owner)
+            # py-lmdb takes the mutex of LMDB's table of readers while holding the GIL. A process that was stopped with that
+            # mutex would freeze all others. A spare transaction keeps its slot, so the usual read does not need the mutex.
+            map_bytes = _agreed_map_bytes(path, owner, is_first)
+            env = _open_env(path, len(tables), map_bytes, create=False, readers=MAX_READERS, spare=1)
+            inherited.pin(env, locks)
+            undo.callback(env.close)
+            env.reader_check()
+            env.begin().abort()
+            hold_lmdb_locks(path, locks)
+            engine = cls(path, env, tables, locks, owner)
+            with engine.read() as txn:
+                check_stamp(expected, read_stamp(txn, str(path)), str(path))
+            undo.pop_all()
+        _open[real] = engine
+        return engine
+
+    def _leave_to_parent(self) -> None:
+        self._abandon()
+
+    @contextmanager
+    def write(self) -> Iterator[WriteTxn]:
+        """See `Engine.write`."""
+        thread = threading.get_ident()
+        self.waiting[thread] = time.monotonic()
+        try:
+            with write_lock(self.path):
+                del self.waiting[thread]
+                with super().write() as txn:
+                    if os.access(self._failed_file, os.F_OK) and failed_commit(self.path) == self.last_txnid() + 1:
+                        # The disk may have the meta page of that commit, whose pages this one is about to overwrite. LMDB has
+                        # restored the old meta page, but only in the page cache.
+                        self._env.sync(True)
+                    if not next(self._writes) % READER_CHECK_WRITES:
+                        self.check_readers()
+                    yield txn
+        finally:
+            self.waiting.pop(thread, None)
+
+    def has_company(self) -> bool:
+        """Whether there is another sharer. None joins while the caller holds the write lock."""
+        return locked_by_others(self.owner, *SHARERS)
+
+    def waited_s(self) -> float:
+        """For how long a write of this process has been waiting for the write lock. 0 if none is."""
+        since = self.waiting.copy().values()
+        return time.monotonic() - min(since) if since else 0.0
+
+    def read_scratch(self, at: int, length: int) -> bytes:
+        """Bytes of the scratch space. They may be too few, or torn by a concurrent write. Raises `StoreError`."""
+        self._check()
+        try:
+            return os.pread(self.owner, length, _SCRATCH + at)
+        except OSError as error:
+            if error.errno is None:  # the `TimeoutError` of a signal handler
+                raise
+            raise StoreError(f"{self.path}: {error}") from error
+
+    def write_scratch(self, at: int, data: bytes) -> None:
+        """The caller holds the write lock. Raises `OSError`."""
+        while data:
+            written = os.pwrite(self.owner, data, _SCRATCH + at)
+            at, data = at + written, data[written:]
+
+
+def _agreed_map_bytes(path: Path, owner: int, is_first: bool) -> int:
+    """The first sharer writes its choices, and the others read them. Raises `CannotOpen` if this process cannot join."""
+    if is_first:
+        os.ftruncate(owner, 0)
+        choices = {"system": _system(), "map_bytes": map_size(read_file_sizes(path).needed_bytes)}
+        os.pwrite(owner, json.dumps(choices).encode().ljust(_SCRATCH - _PID_BYTES), _PID_BYTES)
+    try:
+        found = json.loads(os.pread(owner, _SCRATCH - _PID_BYTES, _PID_BYTES))
+        system, map_bytes = found["system"], int(found["map_bytes"])
+    except (ValueError, KeyError, TypeError):
+        raise CannotOpen(f"{path} has an unreadable owner.lock: close the store in all processes first") from None
+    if system != _system():
+        raise CannotOpen(
+            f"{path} is in use in another container or on another machine: to share data there, use a cluster"
+        )
+    os.pwrite(owner, (b"%d\n" % os.getpid()).ljust(_PID_BYTES), 0)
+    return map_bytes
