@@ -5,6 +5,7 @@ A page says *what* it shows, in the words of this module. The template beside it
     Page         a title, a verdict with its notes, a few sentences, and blocks below each other
     Lanes        rows over a common axis, most often time, with a legend; what is in a row is a `Span` of some `Kind`
     Grid         a table; if its rows have times, a list of events that can be searched
+    Widget       a block that brings its own markup, such as the log browser
     Bars, Lines  charts; `svg` writes them as a file of their own
 
 A page is one file and loads nothing from elsewhere. The template engine escapes every value. Without JavaScript only
@@ -15,10 +16,7 @@ seen alone are drawn as one, and of a long list the last rows are shown.
 
 from __future__ import annotations
 
-import json
 import math
-import zlib
-from base64 import urlsafe_b64encode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -147,39 +145,16 @@ class Span(NamedTuple):
         return self.begin if self.end is None else self.end
 
 
-ENTRIES_BLOCK = 1024
-"""So many entries of a log are compressed together. A browser unpacks only those that somebody looks at."""
-
-
-def packed(texts: Mapping[int, str]) -> str:
-    """The texts of a block of entries, by index, as `Entries` has them."""
-    return urlsafe_b64encode(zlib.compress(json.dumps(texts).encode())).decode()
-
-
-class Entries(NamedTuple):
-    """The log behind a lane, which a click opens. It has the entries `first` to `last`, and the lane ends at the index
-    `scale`. Those up to `committed` are committed; `later` says it of the others. `blocks` are `packed`, by index //
-    `ENTRIES_BLOCK`. `missing` stands for an entry that they lack."""
-
-    first: int
-    last: int
-    scale: int
-    committed: int
-    later: str
-    blocks: Mapping[int, str]
-    missing: str
-
-
 class Lane(NamedTuple):
     """A row with spans or a chart. `group` is the heading over neighbouring lanes of one group. With `apart`, spans
-    that overlap are drawn below each other."""
+    that overlap are drawn below each other. `entries`: it shows a log, and its right edge is at this index."""
 
     name: str
     spans: Sequence[Span] = ()
     group: str = ""
     apart: bool = False
     chart: Lines | None = None
-    entries: Entries | None = None
+    entries: int = 0
 
 
 @dataclass
@@ -409,7 +384,16 @@ def svg(charts: Sequence[Chart]) -> str:
     return "".join(f"{line}\n" for line in text.splitlines() if line.strip())
 
 
-Block = Lanes | Grid | Chart
+@dataclass(frozen=True)
+class Widget:
+    """A block with its own markup and script. `html` is not escaped, so it must hold no raw text from a user."""
+
+    form: ClassVar[str] = "widget"
+    title: str
+    html: str
+
+
+Block = Lanes | Grid | Chart | Widget
 
 
 # --- pages -----------------------------------------------------------------------------------------------------------
@@ -440,17 +424,7 @@ class Page:
     def html(self) -> str:
         """The file."""
         timed = next((block for block in self.blocks if isinstance(block, Lanes) and block.timed), None)
-        return _template().render(page=self, timed=timed, titled=_titled, logs=self._logs()).lstrip()
-
-    def _logs(self) -> dict[str, Any] | None:
-        """For the script. A block that several peers have is there once."""
-        lanes = [lane for block in self.blocks if isinstance(block, Lanes) for lane in block.lanes]
-        numbers: dict[str, int] = {}
-        logs = {}
-        for name, entries in ((lane.name, lane.entries) for lane in lanes if lane.entries):
-            blocks = {at: numbers.setdefault(block, len(numbers)) for at, block in entries.blocks.items()}
-            logs[name] = {**entries._asdict(), "blocks": blocks}
-        return {"size": ENTRIES_BLOCK, "blocks": list(numbers), "lanes": logs} if logs else None
+        return _template().render(page=self, timed=timed, titled=_titled).lstrip()
 
 
 @cache

@@ -57,6 +57,7 @@ VERBS = {
     "info": Verb("read.info:info"),
     "heading": Verb("read.info:who"),
     "log": Verb("read.listing:log"),
+    "kept": Verb("read.entry_source:kept"),
     "follow": Verb("read.follow:follow", watches=True),
     "verify": Verb("read.verify:verify"),
     "shape": Verb("read.survey:shape"),

@@ -13,6 +13,8 @@ from typing import Any
 Row = dict[str, Any]
 """An object of an answer, as `--json` prints it."""
 DAY_MS = 86_400_000
+PAGE_VALUE_BYTES = 1000
+"""How much of a value the log browser has."""
 CLIENT_DIGITS = 16
 """How many hex digits a client's number has."""
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
+import zlib
+from base64 import urlsafe_b64decode
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -45,3 +49,8 @@ def change(directory: Path, table: str, nth: int, flip: bool = True) -> bytes:
             txn.delete(table, key)
     state.close()
     return key[10:]
+
+
+def browser_data(page: Path) -> list:
+    """What the log browser of a page unpacks."""
+    return json.loads(zlib.decompress(urlsafe_b64decode(re.search(r'id="packed".*?>(.*?)<', page.read_text())[1])))

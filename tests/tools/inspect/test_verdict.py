@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import zlib
-from base64 import urlsafe_b64decode
 from contextlib import ExitStack, chdir, closing
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +23,7 @@ from shardkv.tools.inspect.ask.reader import ask
 from shardkv.tools.inspect.judge.cross_check import Group, cross_check
 from shardkv.tools.inspect.judge.verdict import judge
 from tests.support.disks import LOG, faults, own_log, set_hard, start, write
-from tests.tools.inspect.helpers import run
+from tests.tools.inspect.helpers import browser_data, run
 from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop, note
 from tests.tools.seen import Seen
 
@@ -438,7 +436,5 @@ def test_the_page_begins_with_the_verdict_and_has_every_entry_as_text(tmp_path: 
     html = (tmp_path / "page.html").read_text()
     words = Seen(html).words
     assert words.index("Faulty") < words.index("<i>copy") < words.index("Do not start") < words.index("Peers over time")
-    logs = json.loads(re.search(r'type="application/json">(.*?)</script>', html)[1])
-    assert len(logs["blocks"]) == 2, "equal blocks are there once"
-    texts = json.loads(zlib.decompress(urlsafe_b64decode(logs["blocks"][logs["lanes"]["server-1-0"]["blocks"]["0"]])))
-    assert list(texts) == [str(index) for index in range(1, 11)] and "</script><b>" in texts["10"]
+    entries = browser_data(tmp_path / "page.html")[1]
+    assert [entry[1] for entry in entries] == list(range(1, 11)) and "</script><b>" in entries[-1][-1][0][0]

@@ -110,6 +110,9 @@ DIRECTORY = click.argument("directory", type=click.Path(path_type=Path), metavar
 HEX = click.option("--hex", "in_hex", is_flag=True, help="Give and show keys in hex, and show complete values in hex.")
 LIMIT = click.option("--limit", default=100, show_default=True, type=click.IntRange(1), help="Show at most this many.")
 SHARD = click.option("--shard", type=click.IntRange(0), help="Only this shard.")
+REDACT = click.option(
+    "--redact-values", is_flag=True, help="With --html: replace each value by a salted hash. Keys stay readable."
+)
 
 
 def show(rows: Iterable[Row], as_json: bool, text: Callable[[Row], str]) -> None:

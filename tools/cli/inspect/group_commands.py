@@ -13,7 +13,7 @@ import click
 
 from shardkv.places import peer_name
 from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import paths, peer_places, places, progress_bar, show, write_page
+from shardkv.tools.cli.inspect.commands import REDACT, paths, peer_places, places, progress_bar, show, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.reader import ask, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
@@ -257,8 +257,9 @@ def _step_text(step: ShardMove, config: Configuration) -> str:
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the page of the verdict to this file.",
 )
+@REDACT
 @json_option
-def timeline(directories: list[Path], html_file: Path | None, as_json: bool) -> None:
+def timeline(directories: list[Path], html_file: Path | None, redact_values: bool, as_json: bool) -> None:
     """Show elections, configurations, starts, stops and crashes of all peers, in the order of their wall clocks.
 
     A crash writes nothing. It is shown at the peer's last sign of life, with the time of its next start. An error that
@@ -269,6 +270,8 @@ def timeline(directories: list[Path], html_file: Path | None, as_json: bool) -> 
     Example: shardkv inspect timeline shardkv-data --html timeline.html
     --json: one object per event: time_ms peer gid kind term text other index until_ms boot; the last four if known.
     """
+    if redact_values and html_file is None:
+        raise click.UsageError("--redact-values needs --html")
     traces, worst = _traces(peer_places(directories, reads_old=True))
     found = events(traces)
     worst = max(worst, NEGATIVE if any(event.kind == "clock" for event in found) else 0)
@@ -277,7 +280,7 @@ def timeline(directories: list[Path], html_file: Path | None, as_json: bool) -> 
 
         with progress_bar("checking, then the page") as progress:
             verdict = judge(directories, progress)
-            write_page(html_file, verdict_page(verdict, traces, found, progress).html())
+            write_page(html_file, verdict_page(verdict, traces, found, progress, redact=redact_values).html())
         click.echo(safe(f"{html_file}: {len(traces)} peers, {len(found)} events. {headline(verdict)}"), err=as_json)
     if as_json or html_file is None:
         if old := old_traces(scope_of(directories).aside, traces):

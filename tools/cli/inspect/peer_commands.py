@@ -23,7 +23,7 @@ from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, SHARD, key_hex, p
 from shardkv.tools.cli.inspect.state_commands import SHARDS, Index, as_shown
 from shardkv.tools.cli.legacy import FIRST, log_options
 from shardkv.tools.common.failure import NEGATIVE, warn
-from shardkv.tools.inspect.ask.beside import AtHand
+from shardkv.tools.inspect.ask.beside import AtHand, first_kept
 from shardkv.tools.inspect.ask.reader import ask, is_address, log_lines, peer_info, read_each
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
@@ -182,7 +182,8 @@ def log(directory: Path, gid: int | None, redact: bool, count: bool, form: str, 
     """Show the log of a cluster or of a peer in words, one operation a line.
 
     Of a cluster, it shows each entry that some disk has once: each group in the order of its log, and the groups merged by
-    their times. Where logs differ, the entries of all sides are marked with !.
+    their times. Where logs differ, the entries of all sides are marked with !. Compacted entries are included as far as a
+    peer has kept them; for a single peer, only with --from.
 
     Only entries that meet all the given conditions are shown. --last and --limit count these. Keys, clients, times and
     the first word of a line can be given as they are shown. Times are UTC, and a time of day is one of the day on which
@@ -245,6 +246,8 @@ def _conditions(options: Row) -> Row:
 
 def _peer_log(peer: AtHand, form: str, wanted: Row, counts: Counter[str]) -> int:
     wanted = wanted | peer.options(wanted["shards"])
+    if peer.head is not None and 0 < wanted["first"] <= peer.head.base.index:
+        wanted["kept"] = first_kept(peer.place, peer.head) <= peer.head.base.index
     if wanted["by"] is not None:
         wanted |= {"authors": True, "names": peer.token_names}
     shown = sys.stdout.isatty() and form != "count"  # then a bar would be in the way
@@ -261,7 +264,7 @@ def _cluster_log(found: list[Path], gid: int | None, form: str, wanted: Row, cou
     if form == "diag":
         raise click.UsageError("--format diag needs the directory of a peer")
     whole, table, screen = ClusterLog(found, gid), Table(), Screen(whole=wanted["in_hex"] or wanted["raw"])
-    rows: Iterable[Row] = whole.entries("jsonl" if "json" in form else "brief", wanted | {"limit": None, "tail": None})
+    rows: Iterable[Row] = whole.entries("jsonl" if "json" in form else "brief", wanted | {"limit": None})
 
     def lines() -> Iterator[str]:
         for row in islice(rows if wanted["tail"] is None else deque(rows, wanted["tail"]), wanted["limit"]):

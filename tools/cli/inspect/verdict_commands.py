@@ -11,7 +11,7 @@ import click
 
 from shardkv.shell import wrapped
 from shardkv.tools.cli.common import json_option, put_out
-from shardkv.tools.cli.inspect.commands import paths, progress_bar, write_page
+from shardkv.tools.cli.inspect.commands import REDACT, paths, progress_bar, write_page
 from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.judge.findings import Verdict
@@ -26,10 +26,11 @@ from shardkv.tools.inspect.words import Row, safe
     "--html",
     "html_file",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Also write a page with the verdict, the timeline and the entries of the logs, with their keys and values.",
+    help="Also write a page with the verdict, a log browser and the timeline. It contains keys and values.",
 )
+@REDACT
 @json_option
-def verdict(directories: list[Path], html_file: Path | None, as_json: bool) -> None:
+def verdict(directories: list[Path], html_file: Path | None, redact_values: bool, as_json: bool) -> None:
     """Say what happened to a cluster, a peer or a folder, and what to do next. `shardkv inspect DIR` is the same.
 
     It checks every record, compares the peers of each group, and the groups with the configuration and with each other.
@@ -43,6 +44,8 @@ def verdict(directories: list[Path], html_file: Path | None, as_json: bool) -> N
     --json: one object: result (fine partial faulty) cluster configuration suspects peers [{name place gid peer running
     term last committed}] findings [{severity (fault unchecked note) kind place text suspects evidence cause advice}].
     """
+    if redact_values and html_file is None:
+        raise click.UsageError("--redact-values needs --html")
     with progress_bar("checking") as progress:
         found = judge(directories, progress)
     if as_json:
@@ -56,7 +59,7 @@ def verdict(directories: list[Path], html_file: Path | None, as_json: bool) -> N
         from shardkv.tools.inspect.show.verdict_page import traces_of, verdict_page
 
         with progress_bar("the page") as progress:
-            write_page(html_file, verdict_page(found, traces_of(found), progress=progress).html())
+            write_page(html_file, verdict_page(found, traces_of(found), progress=progress, redact=redact_values).html())
     sys.exit(_exit_code(found, directories))
 
 

@@ -118,3 +118,13 @@ class AtHand:
             shards = self.shards
         more = through_log and self.committed > self.stored_commit
         return {"shards": shards, **({"committed": self.committed} if more else {})}
+
+
+def first_kept(place: Path, head: PeerSummary) -> int:
+    """The first entry that a peer has, with those of its kept past. A running peer of an older release has none."""
+    if head.base.index:
+        with suppress(Unreadable):
+            (found,) = ask("kept", place)
+            if found["first"] <= found["last"]:
+                return int(found["first"])
+    return head.base.index + 1

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from heapq import merge
+from itertools import pairwise
 from operator import attrgetter, itemgetter
 from pathlib import Path
 from tempfile import TemporaryFile
 
 from shardkv.tools.common.failure import USAGE, fail, warn
-from shardkv.tools.inspect.ask.beside import AtHand, heading_of, token_names_of
+from shardkv.tools.inspect.ask.beside import AtHand, first_kept, heading_of, token_names_of
 from shardkv.tools.inspect.ask.forks import Parting, Run, compared, renewals_after
 from shardkv.tools.inspect.ask.gather import commitment_of, labels_of
 from shardkv.tools.inspect.ask.reader import Unreadable, log_lines, read_each
@@ -25,22 +27,36 @@ from shardkv.tools.inspect.commitment import Commitment
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import DAY_MS, Row, has_no_log
 
+ALL_ENTRIES: Row = {"first": 0, "of_day": [], **dict.fromkeys(("last", "tail", "key", "prefix", "shard", "shards"))}
+"""The options that `ClusterLog.entries` needs, without any condition."""
+KEPT = 0
+"""In place of the term of a `Run` that only the kept past has. Its entries were applied, so they are committed."""
+
 
 class ClusterLog:
-    """The logs at these places, or those of group `gid`. What cannot be read is said on standard error, and `worst` becomes
-    its exit code. `limits` fills with what the logs no longer have. Raises `Failure` for several clusters."""
+    """The logs at these places, or those of group `gid`. What cannot be read goes to `report`, and `worst` becomes its exit
+    code. `limits` fills with what the disks no longer have, and `totals` with the number of entries of each group. Raises
+    `Failure` for several clusters."""
 
-    def __init__(self, places: Sequence[Path], gid: int | None) -> None:
+    def __init__(
+        self,
+        places: Sequence[Path],
+        gid: int | None,
+        labels: Mapping[Path, str] | None = None,
+        report: Callable[[str], None] = warn,
+    ) -> None:
         found, self.worst = read_each(lambda place: (place, heading_of(place)), places)
-        self._heads, self._labels, self._gid = dict(found), labels_of(places), gid
+        self._heads, self._labels, self._gid, self._report = dict(found), labels or labels_of(places), gid, report
+        self.totals: Counter[int] = Counter()
         one_cluster(list(self._heads.values()), USAGE)
         if gid is not None and not self.worst and all(head.gid != gid for head in self._heads.values()):
             fail(f"there is no peer of group {gid} here", USAGE)
         self.limits: list[str] = []
 
     def entries(self, form: str, wanted: Row) -> Iterator[Row]:
-        """The objects of `listing.log` in the form jsonl or brief, also with gid, peers, fate and forked. `wanted` are its
-        options, without `limit` and `tail`. The controllers' records are no keys of the cluster."""
+        """The objects of `listing.log` in the form jsonl, brief or page, also with gid, peers, fate and forked. `wanted` are
+        its options, without `limit`. With `tail`, each group gives at least its last so many entries.
+        The controllers' records are no keys of the cluster."""
         groups: dict[tuple[int, int], dict[Path, PeerSummary]] = {}
         for place, head in self._heads.items():
             if self._gid in (None, head.gid):
@@ -78,21 +94,32 @@ class ClusterLog:
                 self.limits.append(has_no_log(str(place), bytes.fromhex(head.cluster)))
         logs, problems = {self._labels[place]: place for place in heads}, dict[Path, Unreadable]()
         runs, partings = compared(logs, problems)
-        self.limits += _missing(gid, runs, max(head.base.index for head in heads.values()))
+        compacted = max(head.base.index for head in heads.values())
+        reach = {name: first_kept(place, heads[place]) for name, place in logs.items()}
+        kept = {name: (reach[name], heads[place].base.index) for name, place in logs.items()}
+        runs = sorted([*runs, *_kept_runs(_holes(runs, compacted), kept)], key=attrgetter("first"))
+        self.totals[gid] += sum(run.last - run.first + 1 for run in runs)
+        for first, last in _holes(runs, compacted):
+            self.limits.append(
+                f"group {gid}: entries {first}..{last} {'are compacted' if last <= compacted else 'cannot be read'}"
+            )
         cluster = next(iter(heads.values())).cluster
         fates = _Fates({name: commitment_of([place], cluster, gid) for name, place in logs.items()}, partings)
-        shares: dict[Path, list[Run]] = {}
-        for run in runs:  # the log that reaches back furthest knows the most outcomes
-            place = min(
-                map(logs.__getitem__, run.names), key=lambda one: (heads[one].base.index, -heads[one].last.index)
-            )
-            shares.setdefault(place, []).append(run)
+        # The peer that reaches back furthest knows the most outcomes.
+        rank = {name: (bool(heads[at].without_state), reach[name], -heads[at].last.index) for name, at in logs.items()}
         options = wanted | ({} if gid else {"shards": None})
-        found = (self._read(place, share, form, options, problems) for place, share in shares.items())
+        found: list[Iterable[tuple[Row, Run]]] = []
+        newest: list[int] = []
+        for name, share in _shares(runs, rank):
+            if wanted["tail"] is None:
+                found.append(self._read(logs[name], share, form, options, problems))
+            elif (left := wanted["tail"] - sum(index > share[-1].last for index in newest)) > 0:
+                found.append(list(self._read(logs[name], share, form, options | {"tail": left}, problems)))
+                newest += (row["index"] for row, _ in found[-1] for _ in range(_weight(row)))
         for row, run in merge(*found, key=lambda one: (one[0]["index"], one[1].names)):
             yield row | {"gid": gid, "peers": run.names, **fates.of(run, row["index"])}
         for error in problems.values():
-            warn(error.message)
+            self._report(error.message)
             self.worst = max(self.worst, error.exit_code)
 
     def _read(
@@ -100,17 +127,25 @@ class ClusterLog:
     ) -> Iterator[tuple[Row, Run]]:
         first = max(wanted["first"], runs[0].first)
         last = runs[-1].last if wanted["last"] is None else min(wanted["last"], runs[-1].last)
+        options = wanted | {"first": first, "last": last, "kept": any(run.term == KEPT for run in runs)}
+        done = first - 1
         try:
-            for block in log_lines(place, form, **wanted | {"first": first, "last": last}) if first <= last else ():
-                if block["first"] > first:
+            for block in log_lines(place, form, **options) if first <= last else ():
+                done = block["through"]
+                if block["first"] > first and wanted["tail"] is None:
                     self.limits.append(f"{place} has compacted entries {first}..{block['first'] - 1} just now")
                     first = block["first"]
                 for row in map(json.loads, block["text"].splitlines()):
                     run = runs[bisect_right(runs, row["index"], key=attrgetter("first")) - 1]
-                    if row["index"] <= run.last and row["term"] == run.term:  # a running peer may have replaced it
+                    if row["index"] <= run.last and run.term in (
+                        row["term"],
+                        KEPT,
+                    ):  # a running peer may have replaced it
                         yield row, run
         except Unreadable as error:
             problems.setdefault(place, error)
+            if form == "page" and wanted["outcomes"]:  # the log may be readable without the state
+                yield from self._read(place, runs, form, wanted | {"first": done + 1, "outcomes": False}, problems)
 
 
 class _Fates:
@@ -127,6 +162,8 @@ class _Fates:
 
     def of(self, run: Run, index: int) -> Row:
         """{fate, forked}. A tail that was never committed is forked, but does not make the group's own log so."""
+        if run.term == KEPT:
+            return {"fate": "yes", "forked": False}
         together, holders = self._of(tuple(self._alone)), set(run.names)
         rivals = [
             together.of((term, at))
@@ -142,13 +179,40 @@ class _Fates:
         return {"fate": fate, "forked": forked}
 
 
-def _missing(gid: int, runs: Sequence[Run], compacted: int) -> Iterator[str]:
+def _holes(runs: Sequence[Run], compacted: int) -> Iterator[tuple[int, int]]:
+    """The ranges of indexes that are in no run."""
     done = 0
     for first, last in [*((run.first, run.last) for run in runs), (compacted + 1, compacted)]:
         if first > done + 1:
-            why = "are compacted" if first - 1 <= compacted else "cannot be read"
-            yield f"group {gid}: entries {done + 1}..{first - 1} {why}"
+            yield done + 1, first - 1
         done = max(done, last)
+
+
+def _kept_runs(holes: Iterable[tuple[int, int]], kept: Mapping[str, tuple[int, int]]) -> Iterator[Run]:
+    """The parts of the holes that some peer has kept. `kept` has the first and the last such index of each."""
+    edges = {edge for first, last in kept.values() for edge in (first, last + 1)}
+    for first, last in holes:
+        for begin, end in pairwise([first, *sorted(edge for edge in edges if first < edge <= last), last + 1]):
+            if names := tuple(sorted(name for name, (low, high) in kept.items() if low <= begin <= high)):
+                yield Run(begin, end - 1, KEPT, names)
+
+
+def _shares(runs: Sequence[Run], rank: Mapping[str, tuple[int, ...]]) -> list[tuple[str, list[Run]]]:
+    """Which peer reads which consecutive runs: the one with the lowest rank that has them. The newest come first."""
+    found: list[tuple[str, list[Run]]] = []
+    latest: dict[str, list[Run]] = {}
+    for run in runs:
+        name = min(run.names, key=rank.__getitem__)
+        if name not in latest or latest[name][-1].last + 1 != run.first:
+            latest[name] = []
+            found.append((name, latest[name]))
+        latest[name].append(run)
+    return sorted(found, key=lambda share: -share[1][-1].last)
+
+
+def _weight(row: Row) -> int:
+    """How much an entry counts for `tail`: in the form page, once for each key."""
+    return sum(len(one.get("keys", ())) for one in row.get("operations", ())) or 1
 
 
 def _due(rows: Iterable[Row]) -> Iterator[tuple[int, Row]]:

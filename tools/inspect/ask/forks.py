@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from heapq import merge
 from itertools import combinations, groupby, product
@@ -11,12 +13,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv.ctrler.first_change import is_renewed
-from shardkv.tools.inspect.ask.entry_texts import entry_lines
-from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.summary import PeerSummary
+from shardkv.tools.inspect.words import Row
 
 BEFORE, AFTER = 2, 20
 """How many entries before a fork are read, and from it on."""
+
+_LINE = re.compile(r"^ *(\d+) .*", re.MULTILINE)
 
 
 class Side(NamedTuple):
@@ -76,10 +80,11 @@ def compared(logs: Mapping[str, Path], problems: dict[Path, Unreadable]) -> tupl
     return runs, partings
 
 
-def forks(logs: Mapping[str, Path]) -> Iterator[Fork]:
-    """Of the logs of one group, by name. What cannot be read is left out: the verdict says why."""
+def forks(logs: Mapping[str, Path], style: Row) -> Iterator[Fork]:
+    """Of the logs of one group, by name. What cannot be read is left out: the verdict says why. `style` has
+    options of `listing.log`."""
     for index, sides in compared(logs, {})[1] if len(logs) > 1 else ():
-        yield Fork(index, tuple(Side(names, term, _around(logs[names[0]], index)) for term, names in sides))
+        yield Fork(index, tuple(Side(names, term, _around(logs[names[0]], index, style)) for term, names in sides))
 
 
 def _sketch(name: str, place: Path, problems: dict[Path, Unreadable]) -> Iterator[tuple[int, int, str, str]]:
@@ -94,8 +99,11 @@ def _sketch(name: str, place: Path, problems: dict[Path, Unreadable]) -> Iterato
         problems.setdefault(place, error)
 
 
-def _around(place: Path, index: int) -> dict[int, str]:
-    lines = entry_lines(place, max(index - BEFORE, 0), index + AFTER - 1, [])
+def _around(place: Path, index: int, style: Row) -> dict[int, str]:
+    lines: list[tuple[int, str]] = []
+    with suppress(Unreadable):
+        for block in log_lines(place, first=max(index - BEFORE, 0), last=index + AFTER - 1, **style):
+            lines += ((int(line[1]), line[0].replace("\t", "  ")) for line in _LINE.finditer(block["text"]))
     return {
         at: "\n".join(f"term {text.split(None, 1)[-1]}" for _, text in some)
         for at, some in groupby(lines, key=itemgetter(0))

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args
 
 from shardkv.config import shard_of
-from shardkv.protocol import Command, KeyCommand, Put, Transact, decode_command
+from shardkv.protocol import Command, KeyCommand, Put, Transact, decode_command, keys_of
 from shardkv.raftlog.codec import CodecError, loads, pack_membership
 from shardkv.raftlog.machine import Operation, decode_operations
 from shardkv.raftlog.types import Entry, EntryKind
@@ -34,7 +34,7 @@ class Style:
     """How to show entries. `raw` shows the data in hex, not decoded. `in_hex` shows keys and values in hex, complete.
     `salt` (hex) shows each key and value as a salted hash and its length. `machine` is MODULE:CLASS of the state machine
     whose commands these are, None for our own. `brief` leaves out the fields of commands. With `exact`, only
-    the fields are in hex, and not the words.
+    the fields are in hex, and not the words. With `keep_keys`, the `salt` hides only the values in the words.
 
     Keys get their shard only with the number of `shards`. The values of a `controller` are records of the configuration.
     `author` words the token of each operation. For `members`, see `Narrator`.
@@ -46,6 +46,7 @@ class Style:
     machine: str | None = None
     brief: bool = False
     exact: bool = False
+    keep_keys: bool = False
     shards: int | None = None
     controller: bool = False
     author: Callable[[bytes | None], str] | None = None
@@ -53,6 +54,8 @@ class Style:
 
     def narrator(self) -> Narrator:
         """A new narrator for this style."""
+        if self.salt is not None and self.keep_keys:
+            return Narrator(controller=self.controller, hide=partial(redacted, salt=self.salt), members=self.members)
         if self.salt is not None:
             return Narrator(show=partial(redacted, salt=self.salt), members=self.members)
         show = bytes.hex if self.in_hex and not self.exact else None
@@ -81,6 +84,13 @@ def decoded_operation(operation: Operation) -> Decoded:
         return Decoded(operation, decode_command(operation.command))
     except CodecError as error:
         return Decoded(operation, None, str(error))
+
+
+def keys_in(command: Command | None) -> list[bytes]:
+    """The keys that a command names, in order and each once."""
+    if isinstance(command, Transact):
+        return list(dict.fromkeys(keys_of([command])))
+    return [command.key] if isinstance(command, KeyCommand) else []
 
 
 def showable(entry: Entry, style: Style) -> Entry:

@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from functools import cache, cached_property, partial
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,6 @@ from shardkv.protocol import KeyCommand, Transact
 from shardkv.raftlog.codec import CodecError
 from shardkv.raftlog.storage import CorruptLog, read_base
 from shardkv.raftlog.types import Entry, EntryKind
-from shardkv.store.lmdb_engine import LmdbEngine
 from shardkv.tools.inspect.read.describe import (
     COMMAND_NAMES,
     KIND_NAMES,
@@ -31,15 +29,17 @@ from shardkv.tools.inspect.read.describe import (
     decoded,
     describe,
     diagnostic,
+    keys_in,
     showable,
 )
 from shardkv.tools.inspect.read.directory import OpenPeer, open_log
-from shardkv.tools.inspect.read.readable import Gap, backwards, indexes, readable_entries
+from shardkv.tools.inspect.read.entry_source import EntrySource
+from shardkv.tools.inspect.read.readable import Gap
 from shardkv.tools.inspect.read.shard_count import ShardsUnknown, shard_count
 from shardkv.tools.inspect.read.table import HEADER, Table
 from shardkv.tools.inspect.read.token_names import token_name
 from shardkv.tools.inspect.read.wording import Narrator, change_of_members
-from shardkv.tools.inspect.words import DAY_MS, Row, key_meant
+from shardkv.tools.inspect.words import DAY_MS, Row, is_text, key_meant, quoted
 
 
 @dataclass(frozen=True)
@@ -165,17 +165,22 @@ def style_of(
     return Style(**style, shards=None if controller else shard_count(peer, shards), controller=controller)
 
 
-def _tail_begins(engine: LmdbEngine, wanted: Wanted, style: Style, first: int, last: int) -> int:
-    """The index at which the last `tail` wanted entries begin. Reads backwards, and no more than it must."""
-    found = (
-        one.index for one in backwards(engine, first, last) if isinstance(one, Entry) and wanted.matches(one, style)
-    )
-    return min(islice(found, wanted.tail), default=last + 1)
+def _tail_begins(newest: Iterable[Entry], wanted: Wanted, style: Style, last: int, *, by_keys: bool) -> int:
+    """The index at which the last `tail` wanted entries begin. `by_keys`: an entry counts once for each of its keys."""
+    first, left = last + 1, wanted.tail or 0
+    for entry in (one for one in newest if wanted.matches(one, style)) if left else ():
+        first, weight = entry.index, 0
+        if by_keys and entry.kind is EntryKind.COMMAND:
+            with suppress(CodecError):
+                weight = sum(len(keys_in(one.command)) for one in decoded(entry))
+        if (left := left - (weight or 1)) <= 0:
+            break
+    return first
 
 
-def _with_days(wanted: Wanted, engine: LmdbEngine, first: int, last: int) -> Wanted:
+def _with_days(wanted: Wanted, source: EntrySource) -> Wanted:
     """With the day of the last entry that has a time added to the times of day."""
-    times = (one.time_ms for one in backwards(engine, first, last) if isinstance(one, Entry))
+    times = (one.time_ms for one in source.backwards(source.low, source.high))
     day = next(filter(None, times), 0) // DAY_MS * DAY_MS if wanted.of_day else 0
     return replace(wanted, **{name: getattr(wanted, name) + day for name in wanted.of_day})
 
@@ -200,11 +205,13 @@ def log(
     within: tuple[int, int] | None = None,
     alone: int = 0,
     outcomes: bool = False,
+    kept: bool = False,
     **options: Any,
 ) -> Iterator[Row]:
     """The wanted entries as text. `options` are the fields of `Wanted` and the arguments of `style_of`. `form` is table,
-    jsonl, json (the same as jsonl), diag, brief (as jsonl, with only what a table needs), or count for no text.
-    With `outcomes`, each operation has its outcome.
+    jsonl, json (the same as jsonl), diag, brief (as jsonl, with only what a table needs), page (as brief, with `keys`, and
+    values in the outcomes), or count for no text. With `outcomes`, each operation has its outcome. With `kept`, compacted
+    entries come from the kept past.
 
     First comes {first, last, readers, heading}: the indexes to look at, how many processes should share them, and the
     lines above a table. Then, for each block: {text, counts (by kind), shown (the last index in the text), through (the
@@ -217,27 +224,26 @@ def log(
     """
     conditions = {one.name: options.pop(one.name) for one in fields(Wanted) if one.name in options}
     with open_log(directory, cut=True) as peer:
-        style = style_of(peer, **options, brief=form in ("table", "brief"))
-        with peer.log.read() as txn:
-            low, high = indexes(txn)
-        wanted = _with_days(Wanted(**conditions), peer.log, low, high)
+        style = style_of(peer, **options, brief=form in ("table", "brief", "page"))
+        source = EntrySource(peer, conditions.get("first", 0) if kept else None)
+        low, high, wanted = source.low, source.high, _with_days(Wanted(**conditions), source)
         if wanted.shard is not None and style.shards is None and not style.controller:
             raise ShardsUnknown
         first, last = within or (max(low, wanted.first), high if wanted.last is None else min(high, wanted.last))
-        if within is None and (last - first <= alone or outcomes or style.controller or peer.cut):
+        if within is None and (last - first <= alone or outcomes or kept or style.controller or peer.cut):
             readers = 1
         if wanted.tail is not None:
-            first = _tail_begins(peer.log, wanted, style, first, last)
+            first = _tail_begins(source.backwards(first, last), wanted, style, last, by_keys=form == "page")
         heading = _heading(peer, style, wanted, low, high)
         yield {"first": first, "last": last, "readers": readers, "heading": heading, **peer.warning()}
         writer = _Writer(peer.name, wanted, style, form)
         if style.controller:
-            writer.overhear(readable_entries(peer.log, max(low, first - BLOCK), first - 1))
+            writer.overhear(source.forwards(max(low, first - BLOCK), first - 1))
         if outcomes:  # all at once: a state stays open meanwhile, and a slow reader must not pin its pages
-            yield from list(writer.block(_with_outcomes(peer, style, first, last), last))
+            yield from list(writer.block(_with_outcomes(peer, style, first, last, form), last))
         for start in () if outcomes else range(first + reader * BLOCK, last + 1, readers * BLOCK):
             end = min(start + BLOCK - 1, last)
-            found = readable_entries(peer.log, start, end)
+            found = source.forwards(start, end)
             yield from writer.block((one if isinstance(one, Gap) else (one, None) for one in found), end)
             if not writer.left:
                 break
@@ -258,7 +264,8 @@ def _heading(peer: OpenPeer, style: Style, wanted: Wanted, low: int, high: int) 
     return [*lines, HEADER]
 
 
-def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int) -> Iterator[Told | Gap]:
+def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int, form: str) -> Iterator[Told | Gap]:
+    from shardkv.tools.inspect.read.key_changes import outcomes_with_values
     from shardkv.tools.inspect.read.past import Past, outcomes_of  # which takes long to load
 
     for step in Past(peer, style.shards, since=first).steps() if first <= last else ():
@@ -268,9 +275,14 @@ def _with_outcomes(peer: OpenPeer, style: Style, first: int, last: int) -> Itera
         elif step.entry.id.index > last:
             return
         elif step.entry.id.index >= first:
-            yield step.entry, outcomes_of(step)
+            yield step.entry, outcomes_with_values(step, style) if form == "page" else outcomes_of(step)
         elif step.player is not None:
             step.player.play(step.entry)
+
+
+def _key_name(key: bytes) -> str:
+    """In quotes only if it could not be typed otherwise, or would look like a binary key."""
+    return key.decode() if key and is_text(key) and key_meant(key) == key else quoted(key, len(key))
 
 
 class _Writer:
@@ -325,6 +337,9 @@ class _Writer:
         if outcomes is not None:
             for operation, outcome in zip(row.get("operations", ()), outcomes, strict=True):
                 operation["outcome"] = outcome
+        if self._form == "page" and "operations" in row:
+            for operation, one in zip(row["operations"], decoded(entry), strict=True):
+                operation["keys"] = [_key_name(key) for key in keys_in(one.command)]
         if self._wanted.of_operations and "operations" in row:
             both = zip(row["operations"], decoded(entry), strict=True)
             fitting = [(operation, one) for operation, one in both if self._wanted.fits(one, self._style)]

@@ -89,7 +89,8 @@ class Window:
             yield entry
 
     def kept_entries(self, first: int, last: int) -> Iterator[Entry]:
-        """As `entries`, from past/ alone. They end at the stored state."""
+        """As `entries`, from past/ alone. They end at the stored state. Once `start_for` has read that far back, this
+        needs no open view."""
         if self.start_for(first - 1).index >= first:
             raise self._outside(first)
         for piece in reversed(self._back_to(first - 1)):

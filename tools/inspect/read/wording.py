@@ -73,14 +73,20 @@ LISTED_KEYS = 3
 class Narrator:
     """Puts the entries of one log into words. `controller`: the log is the controllers'. Give it their entries in order:
     it then says only what is new in each record. `show` turns keys and values into text. `members` is
-    `change_of_members` for this log."""
+    `change_of_members` for this log. `hide` replaces only the values."""
 
     def __init__(
-        self, *, controller: bool = False, show: Show | None = None, members: Callable[[Entry], str] | None = None
+        self,
+        *,
+        controller: bool = False,
+        show: Show | None = None,
+        hide: Show | None = None,
+        members: Callable[[Entry], str] | None = None,
     ) -> None:
         self._members = members
         self._key: Show = show or (lambda key: quoted(key, len(key)))
-        self._value: Show = show or quoted
+        self._value: Show = hide or show or quoted
+        self._hide = hide
         self._records = _Records() if controller else None
 
     def lines(self, entry: Entry) -> list[str]:
@@ -185,7 +191,7 @@ class Narrator:
                 lasts = "" if ttl is None else " keeping its ttl" if ttl == KEEP_TTL else f" for {span(ttl)}"
                 return f"put {key} = {self._value(value)}{lasts}"
             case AddStep(_, amount):
-                return f"add {amount} to {key}"
+                return f"add {self._hide(b'%d' % amount) if self._hide else amount} to {key}"
             case AppendStep(_, value):
                 return f"append {self._value(value)} to {key}"
             case ExpireStep(_, ttl):

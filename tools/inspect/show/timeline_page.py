@@ -14,18 +14,17 @@ from shardkv.tools.common.page import (
     ROLES,
     Axis,
     Block,
-    Entries,
     Grid,
     Kind,
     Lane,
     Lanes,
     Page,
     Span,
+    Widget,
     group_name,
     roles,
 )
 from shardkv.tools.inspect.answers import Members
-from shardkv.tools.inspect.ask.entry_texts import Texts
 from shardkv.tools.inspect.ask.forks import Fork
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of
 from shardkv.tools.inspect.commitment import Commitment
@@ -77,11 +76,11 @@ def page(
     traces: Sequence[PeerTrace],
     found: Sequence[Event],
     configs: Sequence[Configuration],
-    texts: Mapping[str, Texts] | None = None,
+    browser: Widget | None = None,
     old: Sequence[PeerTrace] = (),
     forks: Mapping[int, Sequence[Fork]] | None = None,
 ) -> Page:
-    """The page, without a verdict. Events without a time are only in the list. `texts` are the entries of each peer.
+    """The page, without a verdict. Events without a time are only in the list.
     `old` are further disks, whose events are not among those `found`. `forks` are those of each group."""
     found = sorted([*found, *(event for trace in old for event in journal_events(trace))], key=Event.place)
     traces = sorted([*traces, *old], key=lambda trace: (trace.gid, trace.head.peer))
@@ -101,7 +100,9 @@ def page(
         lane, grid = _steps(steps, begin)
         lanes.append(lane)
         blocks.append(grid)
-    blocks.append(_logs(traces, texts or {}, forks or {}))
+    if browser is not None:  # the page of a test is about its steps
+        blocks.insert(len(blocks) if steps else 0, browser)
+    blocks.append(_logs(traces, forks or {}))
     for group in groups_of(traces):
         blocks += (_side_by_side(group, fork) for fork in (forks or {}).get(group[0].gid, ()))
     if configs:
@@ -197,7 +198,7 @@ def _steps(steps: Sequence[Event], begin: int) -> tuple[Lane, Grid]:
     return Lane("step", spans, "Clients"), grid
 
 
-def _logs(traces: Sequence[PeerTrace], texts: Mapping[str, Texts], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
+def _logs(traces: Sequence[PeerTrace], forks: Mapping[int, Sequence[Fork]]) -> Lanes:
     """Each log beside the longest one of its group."""
     lanes = []
     longest: dict[int, int] = {}
@@ -217,10 +218,9 @@ def _logs(traces: Sequence[PeerTrace], texts: Mapping[str, Texts], forks: Mappin
         spans += _forked(trace, forks.get(trace.gid, ()), most, known[trace.gid])
         spans.append(Span("applied", 0, applied / most, f"has the effects of 1 to {applied} on disk"))
         spans.append(Span("commit", commit / most, None, f"knows that 1 to {commit} are committed"))
-        entries = _entries(trace, most, known[trace.gid], texts[trace.name]) if trace.name in texts else None
         heading = f"{group_name(trace.gid)}, {most:,} entries"
-        lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=entries))
-    return Lanes("Logs", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there." if texts else "")
+        lanes.append(Lane(trace.name, spans if base else spans[1:], heading, entries=most))
+    return Lanes("Logs", lanes, LOG_KINDS, Axis(0, 1), "Click on a log to read its entries there.")
 
 
 def _forked(trace: PeerTrace, forks: Sequence[Fork], most: int, known: Commitment) -> Iterator[Span]:
@@ -254,18 +254,6 @@ def _side_by_side(group: Sequence[PeerTrace], fork: Fork) -> Grid:
     if grid.rows and last > (shown := int(grid.rows[-1].cells[0])):
         grid.add(f"{shown + 1} to {last}", *["click on the log above"] * len(heads))
     return grid
-
-
-def _entries(trace: PeerTrace, scale: int, known: Commitment, texts: Texts) -> Entries | None:
-    if not trace.runs:
-        return None
-    through, later = trace.durable, "not known to be committed"
-    if trace.head.shape is not None:
-        shape = trace.head.shape
-        through = known.through(shape)
-        if (following := shape.position(through + 1)) and known.of(following) == "no":
-            later = "not committed, and it never will be"
-    return Entries(trace.runs[0]["first"], trace.runs[-1]["last"], scale, through, later, texts.blocks, texts.missing)
 
 
 def _shards(configs: Sequence[Configuration]) -> Lanes:

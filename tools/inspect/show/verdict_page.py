@@ -1,20 +1,21 @@
-"""The whole page: the verdict first, then the timeline, with logs whose entries can be read."""
+"""The whole page: the verdict first, then the log browser and the timeline."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from shardkv.tools.common.page import Grid, Note, Page
-from shardkv.tools.inspect.ask.entry_texts import entry_texts
 from shardkv.tools.inspect.ask.forks import forks, renewals_after
 from shardkv.tools.inspect.ask.gather import Progress
 from shardkv.tools.inspect.ask.reader import Unreadable
 from shardkv.tools.inspect.ask.traces import PeerTrace, groups_of, read_trace
 from shardkv.tools.inspect.judge.findings import Verdict
 from shardkv.tools.inspect.judge.timeline import Event, configurations, events
+from shardkv.tools.inspect.show.log_browser import log_browser
 from shardkv.tools.inspect.show.timeline_page import page
 from shardkv.tools.inspect.show.verdict_text import (
     COLUMNS,
@@ -32,11 +33,14 @@ from shardkv.tools.inspect.words import safe
 def traces_of(verdict: Verdict) -> list[PeerTrace]:
     """One for each peer of the verdict's cluster that can be read. The verdict says why another one cannot."""
     found: dict[tuple[int, int], PeerTrace] = {}
+    cluster = verdict.cluster
     for peer in verdict.peers:
         with suppress(Unreadable):
             trace = read_trace(Path(peer.place))
             key = trace.gid, trace.head.peer
-            if trace.head.cluster == verdict.cluster and (key not in found or peer.name == trace.name):
+            if cluster is None and trace.runs:  # a single peer that has lost its state still has a log
+                cluster = trace.head.cluster
+            if trace.head.cluster == cluster and (key not in found or peer.name == trace.name):
                 found[key] = trace
     return [found[key] for key in sorted(found)]
 
@@ -63,17 +67,19 @@ def verdict_page(
     traces: Sequence[PeerTrace],
     found: Sequence[Event] | None = None,
     progress: Progress = lambda done, total: None,
+    *,
+    redact: bool = False,
 ) -> Page:
-    """`found` are the events, if they are not just those of the traces."""
-    texts, old = {}, _old_disks(verdict, traces)
-    for done, trace in enumerate([*traces, *old]):
-        progress(done, len(traces) + len(old))
-        if trace.runs and trace.place is not None:
-            texts[trace.name] = entry_texts(trace.place, trace.runs[-1]["last"])
+    """`found` are the events, if they are not just those of the traces. `redact` replaces each value by a salted hash."""
     whole = Page("What happened", [])
     if traces:
-        parted = {group[0].gid: list(forks(_logs(group))) for group in groups_of([*traces, *old])}
-        whole = page(traces, events(traces) if found is None else found, configurations(traces), texts, old, parted)
+        hidden = {"salt": os.urandom(16).hex(), "keep_keys": True} if redact else {}
+        old, configs = _old_disks(verdict, traces), configurations(traces)
+        progress(0, 2)
+        parted = {group[0].gid: list(forks(_logs(group), hidden)) for group in groups_of([*traces, *old])}
+        progress(1, 2)
+        browser = log_browser([*traces, *old], configs, hidden)
+        whole = page(traces, events(traces) if found is None else found, configs, browser, old, parted)
     peers = Grid("Peers", COLUMNS, 2)
     for peer in verdict.peers:
         peers.add(*cells(peer, verdict), bad=peer.name in verdict.suspects)

@@ -1,0 +1,98 @@
+"""A headless Chromium, driven over its DevTools pipe, with real key and mouse events."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+LIMIT_S = 120
+OFFLINE = ("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync")
+
+
+class Tab:
+    """One tab. `events` has what the browser has reported since the last `open`."""
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self._process, self._unread, self._session = process, b"", {}
+        self.events: list[dict[str, Any]] = []
+        target = self.call("Target.createTarget", url="about:blank")
+        self._session = self.call("Target.attachToTarget", **target, flatten=True)
+        for domain in ("Page", "Runtime", "Network"):
+            self.call(f"{domain}.enable")
+
+    def _receive(self) -> dict[str, Any]:
+        while b"\0" not in self._unread:
+            assert select.select([self._process.stdout], [], [], LIMIT_S)[0], "the browser does not answer"
+            part = self._process.stdout.read(1 << 16)
+            assert part, "the browser has ended"
+            self._unread += part
+        message, _, self._unread = self._unread.partition(b"\0")
+        return json.loads(message)
+
+    def call(self, method: str, **params: Any) -> dict[str, Any]:
+        self._process.stdin.write(
+            json.dumps({"id": 1, "method": method, "params": params, **self._session}).encode() + b"\0"
+        )
+        while "id" not in (message := self._receive()):
+            self.events.append(message)
+        assert "result" in message, message
+        return message["result"]
+
+    def reported(self, method: str) -> list[dict[str, Any]]:
+        return [event["params"] for event in self.events if event["method"] == method]
+
+    def open(self, file: Path) -> None:
+        self.call("Page.setLifecycleEventsEnabled", enabled=True)
+        self.events.clear()
+        loaded = ("load", self.call("Page.navigate", url=file.as_uri())["loaderId"])
+        while all((event["name"], event["loaderId"]) != loaded for event in self.reported("Page.lifecycleEvent")):
+            self.events.append(self._receive())
+
+    def value(self, script: str) -> Any:
+        found = self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True)
+        assert "exceptionDetails" not in found, found
+        return found["result"].get("value")
+
+    def text(self, selector: str) -> str:
+        """The visible words of an element, separated by single spaces."""
+        return " ".join(self.value(f"document.querySelector({selector!r}).innerText").split())
+
+    def click(self, selector: str) -> None:
+        found = f"document.querySelector({selector!r})"
+        self.value(f"{found}.scrollIntoView({{block: 'center'}})")
+        self.value("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+        box = self.value(f"{found}.getBoundingClientRect().toJSON()")
+        x, y = box["x"] + box["width"] / 2, box["y"] + box["height"] / 2
+        for kind in ("mousePressed", "mouseReleased"):
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
+
+    def press(self, *keys: str) -> None:
+        for key in keys:
+            self.call("Input.dispatchKeyEvent", type="keyDown", key=key, **({"text": key} if len(key) == 1 else {}))
+
+
+@contextmanager
+def chromium(profile: Path) -> Iterator[Tab]:
+    """Skips the test if Chromium is not installed."""
+    program = shutil.which("chromium") or pytest.skip("chromium is not installed")
+    options = ["--headless", "--disable-gpu", "--no-first-run", "--window-size=1400,1000", "--remote-debugging-pipe"]
+    options += [*OFFLINE, f"--user-data-dir={profile}", *["--no-sandbox"] * (os.geteuid() == 0)]
+    command = ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "sh", program, *options, "about:blank"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        try:
+            yield Tab(process)
+        finally:
+            process.terminate()
+            try:
+                process.wait(LIMIT_S)
+            finally:
+                process.kill()

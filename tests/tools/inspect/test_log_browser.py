@@ -1,0 +1,158 @@
+"""The log browser of the page: what it contains, and its use in a real browser."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from shardkv import protocol as p
+from shardkv.config import ShardConfig
+from shardkv.raftlog.machine import encode_operations, plain
+from shardkv.shard_copy import summary_without_source
+from shardkv.tools.inspect.show import log_browser
+from shardkv.tools.inspect.words import multiline
+from tests.support.chromium import Tab, chromium
+from tests.support.disks import in_force, posted
+from tests.tools.inspect.helpers import browser_data, run
+from tests.tools.inspect.made import NOON_MS, Made, command, commands, noop
+from tests.tools.inspect.played_peer import make_past
+
+EVIL = "</script><img/onerror=alert(1)>"
+INSTALL = command(2, 2, p.Install(0, 1, summary_without_source(1)))
+
+
+def page_of(folder: Path, *options: str) -> Path:
+    run(folder, "--html", folder / "page.html", *options)
+    return folder / "page.html"
+
+
+def shop(folder: Path) -> Path:
+    """Peer 2 was cut off after entry 6. Configuration 2 is in force from entry 6 on."""
+    overwrite = plain(p.encode_command(p.Put(b"order", b"secret-new")))
+    overwrite.token = b"admin"
+    log = [
+        INSTALL,
+        command(3, 2, p.Put(b"order", b"secret\nold"), p.Put(EVIL.encode(), EVIL.encode())),
+        command(4, 2, p.Transact((), tuple(p.SetStep(b"users/%03d" % n, b"secret %d" % n) for n in range(200)))),
+        command(5, 2)._replace(data=encode_operations([overwrite])),
+        command(6, 2, p.Put(b"order", b"secret-late", 0), p.Transact((), (p.AddStep(b"sum", 987654321),))),
+    ]
+    for peer in range(2):
+        Made(peer, [*log, noop(7, 3, 0), command(8, 3, p.Delete(b"order"))], 8).write(folder)
+    Made(2, [*log, command(7, 2, p.Put(b"stray", b"secret"))], 6).write(folder)
+    one, two = (ShardConfig(num, (1,), {1: ("server-1-0", "server-1-1", "server-1-2")}) for num in (1, 2))
+    changes = [(posted(one, 0), 1), (in_force(one, 0), 25), (posted(two, 1), 45), (in_force(two, 1), 55)]
+    Made(0, [command(2 + n, 2, put, time_ms=NOON_MS + ms) for n, (put, ms) in enumerate(changes)], 5, gid=0).write(
+        folder
+    )
+    return folder
+
+
+def test_the_values_before_and_after_are_those_of_a_model(tmp_path: Path) -> None:
+    past = make_past(1)
+    past.write(tmp_path, 20, past.last)
+    held: dict[str, object] = {}
+    entries = browser_data(page_of(tmp_path))[1]
+    assert len(entries) == past.last
+    for _, index, *_, operations in entries[3:]:
+        for *_, (key,), ((before, after),) in operations:
+            assert before == held.get(key, "no such key")
+            held[key] = after
+        wanted = sorted([version, multiline(value, 99), 0] for version, value in past.rows[index].values())
+        assert sorted(row for row in held.values() if isinstance(row, list)) == wanted
+
+
+@pytest.mark.slow
+def test_a_redacted_page_has_keys_and_no_value(tmp_path: Path) -> None:
+    shop(tmp_path)
+    for options in ((), ("--redact-values",)):
+        file = page_of(tmp_path, *options)
+        for text in (file.read_text(), json.dumps(browser_data(file))):
+            assert "stray" in text and ("secret" in text, "987654321" in text) == (not options, not options)
+    assert run(tmp_path, "--redact-values")[0] == run("timeline", tmp_path, "--redact-values")[0] == 2
+
+
+@pytest.mark.parametrize(("limit", "most"), [("OPERATIONS_MAX", 10), ("CHARS_MAX", 1500)])
+def test_the_page_says_what_it_leaves_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int
+) -> None:
+    monkeypatch.setattr(log_browser, limit, most)
+    past = make_past(1)
+    shutil.rmtree(past.write(tmp_path, 20, past.last, compact=5) / "state")
+    rest, entries = browser_data(page_of(tmp_path))
+    assert entries and [entry[1] for entry in entries] == list(range(past.last + 1))[-len(entries) :]
+    limits = " ".join(rest["limits"])
+    assert f"the newest {len(entries)} of 28 entries" in limits and "1..5 are compacted" in limits and "state" in limits
+
+
+@pytest.mark.process
+def test_compacted_entries_come_from_the_kept_past(used_disks) -> None:
+    folder = used_disks.folder
+    entries = [entry for entry in browser_data(page_of(folder))[1] if entry[0] == 1 and entry[4] == "yes"]
+    assert [entry[1] for entry in entries] == list(range(1, len(entries) + 1))
+    assert all(outcome is not None for entry in entries for *_, outcome, _, _ in entry[-1])
+    whole = run("log", folder, "--group", 1, "--json")[1].splitlines()
+    assert run("log", folder, "--group", 1, "--json", "--last", len(whole) - 5)[1].splitlines() == whole[5:]
+    peer = folder / entries[0][6][-1]
+    firsts = [json.loads(run("log", peer, "--json", "--limit", 1, *words)[1])["index"] for words in ([], ["--from", 1])]
+    assert firsts[0] > firsts[1] == 1
+
+
+# --- in Chromium -----------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tab]:
+    with chromium(tmp_path_factory.mktemp("profile")) as found:
+        yield found
+        assert not found.reported("Runtime.exceptionThrown")
+        assert len(found.reported("Network.requestWillBeSent")) == 1, "only the file itself"
+
+
+def load(tab: Tab, file: Path) -> None:
+    tab.open(file)
+    tab.value("browser.ariaBusy === 'false' || new Promise((done) => browser.addEventListener('ready', () => done()))")
+
+
+def choose(tab: Tab, name: str, value: str) -> None:
+    tab.click("#reset")
+    tab.value(f"by({name!r}).value = {value!r}; by({name!r}).dispatchEvent(new Event('input'))")
+
+
+@pytest.mark.system
+def test_entries_are_found_and_explained(tab: Tab, tmp_path: Path) -> None:
+    load(tab, page_of(shop(tmp_path)))
+    assert "never committed" in tab.text("#details") and "Differs on server-1-0 server-1-1" in tab.text("#details")
+    choose(tab, "author", "the operator")
+    details = tab.text("#details")
+    assert "Before secret old version 1 After secret-new version 2" in details and "Outcome done" in details
+    assert "In force configuration 1 group 1: shards 0 Changing to configuration 2" in details
+    tab.click("#details button")
+    assert tab.text("#matches").startswith("4 of")
+    tab.press("ArrowDown")
+    assert all(text in tab.text("#details") for text in ("refused", "After unchanged", "In force configuration 2"))
+    tab.click("#op-3")
+    assert "After no such key Peers Stored on server-1-0 server-1-1 Missing on server-1-2" in tab.text("#details")
+    for name, value, count in (("kind", "delete", 1), ("kind", "put", 6), ("key", "users/", 0), ("key", "users/*", 1)):
+        choose(tab, name, value)
+        assert tab.text("#matches").startswith(f"{count} of")
+    tab.click("#reset")
+    tab.press("/", *"users/177")
+    assert "users/177" in tab.text("#list") and "After secret 177" in tab.text("#details")
+    choose(tab, "key", EVIL)
+    assert tab.text("#details").count(EVIL) == 4 and tab.value("document.images.length") == 0
+    tab.click("[data-entries]")
+    assert tab.text("#details h3") == "Group 0, entry 3"
+
+
+@pytest.mark.system
+def test_of_a_long_log_only_the_visible_rows_are_drawn(tab: Tab, tmp_path: Path) -> None:
+    load(tab, page_of(Made(0, commands(2, 3000, 2), 3000, gid=0).write(tmp_path).parent))
+    assert tab.text("#matches") == "3,000 of 3,000 operations" and "put key = 3000" in tab.text("#list")
+    tab.press("k", "Home", "j")
+    assert "put key = 2 done" in tab.text("#list [aria-selected=true]")
+    assert tab.value("document.querySelectorAll('*').length") < 1000

@@ -1,0 +1,118 @@
+"""The log browser of the page: its data. `log_browser.html` beside this module has its layout and its script.
+
+The data is compressed JSON, and the script puts it into the page only as text, so no key or value can become markup.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from base64 import urlsafe_b64encode
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from shardkv.tools.cluster.files.claim import REMOVED
+from shardkv.tools.common.page import Widget
+from shardkv.tools.inspect.answers import Members
+from shardkv.tools.inspect.ask.cluster_log import ALL_ENTRIES, ClusterLog
+from shardkv.tools.inspect.ask.forks import renewals_after
+from shardkv.tools.inspect.ask.traces import PeerTrace
+from shardkv.tools.inspect.judge.timeline import Configuration
+from shardkv.tools.inspect.words import PAGE_VALUE_BYTES, Row, ranges, safe
+
+OPERATIONS_MAX = 100_000
+"""The shard groups share this many operations, the newest ones. A transaction counts once for each of its keys."""
+CHARS_MAX = 32 << 20
+"""They also share this much JSON."""
+TEXT_MAX = 1000
+"""The words of an operation are cut after so many characters."""
+NOT_BY_KEY = "a filter by key does not find the key's expiries and moves; `shardkv inspect history` shows them"
+
+
+def log_browser(traces: Sequence[PeerTrace], configs: Sequence[Configuration], hidden: Row) -> Widget | None:
+    """None if no peer has a log. `hidden` are the options of `listing.log` that redact values, if any."""
+    logs = {trace.place: trace for trace in traces if trace.place is not None and trace.head.last.index}
+    if not logs:
+        return None
+    limits: list[str] = []
+    log = ClusterLog(list(logs), None, {place: trace.name for place, trace in logs.items()}, limits.append)
+    groups = len({trace.gid for trace in traces} - {0}) or 1
+    rows = log.entries("page", ALL_ENTRIES | hidden | {"outcomes": True, "tail": OPERATIONS_MAX // groups})
+    entries, counts = _newest(rows, CHARS_MAX // groups)
+    for gid, total in sorted(log.totals.items()):
+        if total > counts[gid]:
+            limits.append(
+                f"group {gid}: this page has the newest {counts[gid]:,} of {total:,} entries; `shardkv inspect log` lists all"
+            )
+    values = "are redacted: equal hashes mean equal values" if hidden else f"are cut after {PAGE_VALUE_BYTES:,} bytes"
+    rest = {
+        "limits": [*map(safe, [*limits, *log.limits]), f"values {values}", NOT_BY_KEY],
+        "disks": [_disk(trace, traces) for trace in logs.values()],
+        "configs": [_config(config) for config in configs if config.committed],
+    }
+    packed = urlsafe_b64encode(zlib.compress(f"[{json.dumps(rest)},[{','.join(entries)}]]".encode())).decode()
+    markup = Path(__file__).with_name("log_browser.html").read_text(encoding="utf-8")
+    return Widget("Log entries", markup.replace("PACKED_DATA", packed))
+
+
+def _newest(rows: Iterable[Row], chars: int) -> tuple[list[str], Counter[int]]:
+    """The entries as JSON, at most so many characters of each group, and how many entries that is."""
+    kept: dict[int, deque[tuple[int, str]]] = defaultdict(deque)
+    sizes: Counter[int] = Counter()
+    for number, row in enumerate(rows):
+        gid, fields = row["gid"], (row[name] for name in ("index", "term", "time_ms", "fate", "forked", "peers"))
+        text = json.dumps([gid, *fields, list(_operations(row))], separators=(",", ":"))
+        kept[gid].append((number, text))
+        sizes[gid] += len(text)
+        while sizes[gid] > chars:
+            sizes[gid] -= len(kept[gid].popleft()[1])
+    ordered = sorted(one for some in kept.values() for one in some)
+    return [text for _, text in ordered], Counter({gid: len(some) for gid, some in kept.items()})
+
+
+def _operations(row: Row) -> Iterator[list[object]]:
+    """[text, author, session, shard, outcome, keys, values]. The outcome is null if it is not known."""
+    if not row.get("operations"):
+        yield [row["text"], "", "", None, "", [], None]
+    for one in row.get("operations", ()):
+        text = one["text"] if len(one["text"]) <= TEXT_MAX else f"{one['text'][:TEXT_MAX]}..."
+        session, outcome = f"{one['client']}#{one['seq']}" if "client" in one else "", one.get("outcome") or {}
+        keys = one["keys"] if "keys" in one else _keys_of_an_old_peer(one)
+        yield [text, one.get("by", ""), session, one.get("shard"), outcome.get("text"), keys, outcome.get("values")]
+
+
+def _keys_of_an_old_peer(part: Row) -> list[str]:
+    """A running peer of 0.6.0 answers in the form jsonl."""
+    inner = (one for name in ("checks", "steps", "otherwise") for one in part.get(name, ()))
+    return [part["key"]] if "key" in part else sorted({key for one in inner for key in _keys_of_an_old_peer(one)})
+
+
+def _disk(trace: PeerTrace, traces: Sequence[PeerTrace]) -> Row:
+    """Disks with the same `log` can have the same entries. `members` are [from which index, voters]."""
+    head = trace.head
+    changes = [
+        (head.base.index, head.voters),
+        *((one.index, one.voters) for one in trace.told if isinstance(one, Members)),
+    ]
+    return {
+        "name": trace.name,
+        "label": safe(Path(head.directory).name) if head.directory.endswith(REMOVED) else trace.name,
+        "log": f"{head.gid}/{renewals_after(head, (other.head for other in traces))}",
+        "base": head.base.index,
+        "last": head.last.index,
+        "members": [[index, ranges(peer for peer, _ in voters)] for index, voters in changes if voters],
+    }
+
+
+def _config(config: Configuration) -> Row:
+    owners = {gid: ranges(shard for shard, its in enumerate(config.shards) if its == gid) for gid in set(config.shards)}
+    return {
+        "num": config.num,
+        "posted": config.posted_ms,
+        "from": config.in_force_ms,
+        "finished": config.finished,
+        "owners": [
+            f"{f'group {gid}' if gid else 'no group'}: shards {shards}" for gid, shards in sorted(owners.items())
+        ],
+    }
