@@ -197,7 +197,9 @@ class Rsm:
             ours = waiter if waiter is not None and waiter.term == entry.id.term else None
             if entry.kind is EntryKind.COMMAND:
                 self.time_ms = max(self.time_ms, entry.time_ms)
+                self.overlay.remembers_old = self.record_flush is not None
                 replies = self._apply_command(entry, ours)
+                self.overlay.remembers_old = False
             else:
                 replies = []
             if entry.kind is EntryKind.MEMBERSHIP:

@@ -39,10 +39,12 @@ _FEW = 16
 class Layer:
     """The pending writes of one table. Writes are fast, and so are scans between writes, also in a large layer."""
 
-    __slots__ = ("_fresh", "_sorted", "writes")
+    __slots__ = ("_fresh", "_sorted", "old", "writes")
 
     def __init__(self) -> None:
         self.writes: dict[bytes, bytes | None] = {}
+        self.old: dict[bytes, bytes | None] = {}
+        """What some keys hold below this layer. See `Overlay.remembers_old`."""
         # Invariant: _sorted and _fresh together hold each key of `writes` once.
         self._sorted: list[bytes] = []
         self._fresh: list[bytes] = []
@@ -156,6 +158,9 @@ read transaction lasts."""
 SEEN_BYTES_MAX = 1024
 """Larger payloads are not kept."""
 
+OLD_BYTES_MAX = 16 << 20
+"""`Layer.old` stops growing at about this size, over all tables."""
+
 
 class Overlay:
     """See the head of this module. All calls must come from the thread that made it. Call `close` at the end.
@@ -170,6 +175,9 @@ class Overlay:
         self._flushing: Layers | None = None
         self._active_bytes = 0
         self._flushing_bytes = 0
+        self.remembers_old = False
+        """Whether `get` fills `Layer.old`. A write reads its key first, so an undo log need not read it again."""
+        self._old_room = OLD_BYTES_MAX
         self._seen: dict[str, dict[bytes, bytes]] = {}
         self._context: AbstractContextManager[ReadTxn] | None = None
         self._base = self._renew()
@@ -211,21 +219,23 @@ class Overlay:
     def get(self, table: str, key: bytes) -> bytes | None:
         """See `ReadTxn.get`."""
         try:
-            writes = self._active[table].writes
+            layer = self._active[table]
         except KeyError:
             raise self._no_table(table) from None
-        if key in writes:
-            return writes[key]
-        if self._flushing is not None:
-            writes = self._flushing[table].writes
-            if key in writes:
-                return writes[key]
+        if key in layer.writes:
+            return layer.writes[key]
         seen = self._seen[table]
-        if key in seen:
-            return seen[key]
-        payload = self._base.get(table, key)
-        if payload is not None and len(payload) <= SEEN_BYTES_MAX and len(seen) < SEEN_MAX:
-            seen[key] = payload
+        if self._flushing is not None and key in self._flushing[table].writes:
+            payload = self._flushing[table].writes[key]
+        elif key in seen:
+            payload = seen[key]
+        else:
+            payload = self._base.get(table, key)
+            if payload is not None and len(payload) <= SEEN_BYTES_MAX and len(seen) < SEEN_MAX:
+                seen[key] = payload
+        if self.remembers_old and self._old_room > 0:
+            layer.old[key] = payload
+            self._old_room -= ENTRY_OVERHEAD_BYTES if payload is None else ENTRY_OVERHEAD_BYTES + len(payload)
         return payload
 
     def scan(
@@ -298,6 +308,7 @@ class Overlay:
         self._flushing_bytes = self._active_bytes
         self._active = {table: Layer() for table in frozen}
         self._active_bytes = 0
+        self._old_room = OLD_BYTES_MAX
 
         def job(txn: WriteTxn) -> None:
             # Sorted here, because the other thread may be sorting the layer at the same time.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from itertools import filterfalse
 
 from shardkv.peer.past_format import Kind, checkpoint, frame
 from shardkv.raftlog.codec import pack_entry
@@ -22,7 +23,7 @@ from shardkv.store.space import DISK_RESERVE_BYTES
 
 SPARE_BYTES = 4 * DISK_RESERVE_BYTES
 """The past shrinks to leave this much of the disk free, which is more than any space alarm needs."""
-FRAME_BYTES, FRAME_ITEMS = 1 << 20, 1024
+FRAME_BYTES, FRAME_ITEMS = 256 << 10, 2048
 """A frame ends when it has reached either. Old values are never all in memory: a few deletes can remove gigabytes."""
 
 
@@ -96,10 +97,21 @@ class PastKeeper:
                 packed, size = [], 0
         yield from _old_rows(txn, "meta", [b"applied", b"time"])
         for table, layer in changes.items():
-            yield from _old_rows(txn, table, list(layer.writes))
+            unknown = list(filterfalse(layer.old.__contains__, layer.writes))
+            yield from _old_rows(txn, table, unknown)
+            keys = list(filter(layer.old.__contains__, layer.writes) if unknown else layer.writes)
+            yield from _known_rows(table, keys, list(map(layer.old.__getitem__, keys)))
 
     def _after(self, txn: ReadTxn) -> Iterator[bytes]:
         yield frame(Kind.END, checkpoint(txn, self._tables))
+
+
+def _known_rows(table: str, keys: list[bytes], payloads: list[bytes | None]) -> Iterator[bytes]:
+    """The usual case, so it runs no Python code for each row."""
+    size = sum(map(len, filter(None, payloads)))
+    step = min(FRAME_ITEMS, 1 + len(keys) * FRAME_BYTES // (size + 1))
+    for first in range(0, len(keys), step):
+        yield frame(Kind.ROWS, [table, keys[first : first + step], payloads[first : first + step]])
 
 
 def _old_rows(txn: ReadTxn, table: str, keys: list[bytes]) -> Iterator[bytes]:
