@@ -60,6 +60,12 @@ def test_a_few_operations(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", [5, 16])
+def test_operations_on_compacted_logs(seed: int, tmp_path: Path) -> None:
+    assert "lost writes" in check(tmp_path / "case", operate(seed, tmp_path / "case", compacted=True))
+
+
+@pytest.mark.slow
 def test_a_learner_is_told_after_a_crash_right_behind_its_addition(tmp_path: Path) -> None:
     assert "learner" in check(tmp_path / "case", operate(97, tmp_path / "case"))
 
@@ -74,12 +80,13 @@ def test_a_controller_that_was_removed_before_a_renewal_is_no_loss(seed: int, tm
 @pytest.mark.system
 @pytest.mark.long
 @pytest.mark.timeout(3600)
-def test_three_hundred_operations(tmp_path: Path) -> None:
+@pytest.mark.parametrize("compacted", [False, True])
+def test_three_hundred_operations(tmp_path: Path, compacted: bool) -> None:
     seen: Counter[str] = Counter()
     for seed in range(300):
         folder = tmp_path / str(seed) / "case"
         folder.parent.mkdir()
-        seen += check(folder, operate(seed, folder))
+        seen += check(folder, operate(seed, folder, compacted=compacted))
         shutil.rmtree(folder.parent)
     print(sorted(seen.items()))  # noqa: T201
     assert {

@@ -25,8 +25,9 @@ def lost(directories: tuple[Path, ...], in_hex: bool, as_json: bool) -> None:
     """List each key whose committed state some disk holds, and the cluster has lost: after a fork, a rollback, a recovery or
     `ctrl cancel --accept-loss`.
 
-    Give the cluster's directory first, then any other directories of its peers, however old. Each log is replayed, which
-    needs about as much space in TMPDIR as the disks have. The last lines say what is not known. Exit code 1 if a write is
+    Give the cluster's directory first, then any other directories of its peers, however old. Shards that may have lost
+    a write are replayed, which needs up to as much space in TMPDIR as the disks have. The last lines say what is not known.
+    Exit code 1 if a write is
     lost. Otherwise 3 if something is not known.
 
     \b

@@ -338,8 +338,9 @@ def replay(
 ) -> None:
     """Show a peer's state at an index of its log, by applying the log again.
 
-    The log is applied from its beginning, or to the state in --export. If the beginning is compacted, an export that
-    the peer has kept is used, or the stored state. At the index of the stored state, the two states are compared row
+    The log is applied from its beginning, or to the state in --export. If the beginning is compacted, the recent past
+    that the peer keeps is used (`inspect info` shows how far back), or one of its exports, or the stored state.
+    At the index of the stored state, the two states are compared row
     by row. If they differ, the exit code is 1. If the index cannot be reached, it is 3.
 
     \b
