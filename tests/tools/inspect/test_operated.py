@@ -60,9 +60,9 @@ def test_a_few_operations(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [5, 16])
-def test_operations_on_compacted_logs(seed: int, tmp_path: Path) -> None:
-    assert "lost writes" in check(tmp_path / "case", operate(seed, tmp_path / "case", compacted=True))
+def test_operations_on_compacted_logs(tmp_path: Path) -> None:
+    script = "exchange", "accept_loss", "move", "recover"
+    assert "lost writes" in check(tmp_path / "case", operate(5, tmp_path / "case", script, compacted=True))
 
 
 @pytest.mark.slow
