@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 PICTURE = Path(__file__).resolve().parents[2] / "docs" / "inspect.png"
-SIZE = "1100,900"
+SIZE = "1240,1120"
 
 
 def main(arguments: list[str]) -> None:
@@ -23,6 +23,7 @@ def main(arguments: list[str]) -> None:
             sys.exit("inspect has not found the fault")
         options = ["--headless", "--no-sandbox", "--hide-scrollbars", f"--user-data-dir={folder}/browser"]
         options += ["--disable-background-networking", f"--window-size={SIZE}", "--screenshot=page.png"]
+        options += ["--virtual-time-budget=10000"]  # the log browser unpacks its entries after the page has loaded
         subprocess.run([browser, *options, Path(folder, "verdict.html").as_uri()], cwd=folder, check=True, timeout=120)
         shutil.copyfile(Path(folder, "page.png"), arguments[0] if arguments else PICTURE)
 

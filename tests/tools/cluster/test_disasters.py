@@ -112,6 +112,7 @@ async def test_a_cluster_of_up_loses_its_controllers_and_all_groups(tmp_path):
         assert hinted in await cli(cluster, "inspect", folder, code=1)
         asked = await cli(cluster, "recover", 1, 2, *sources, "--to", 3, code=2, typed=b"no\n")
         assert "May be lost: writes that never reached server-1-0" in asked and "Stop all machines" in asked
+        assert "server-1-0, whose last entry is from 20" in asked
         assert 3 not in cluster.manifest.groups
         await cli(cluster, "recover", 1, 2, *sources, "--to", 3, typed=b"yes\n")
         assert await values(cluster) == keys

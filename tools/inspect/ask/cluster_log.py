@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from heapq import merge
+from io import StringIO
 from itertools import pairwise
 from operator import attrgetter, itemgetter
 from pathlib import Path
@@ -65,7 +66,10 @@ class ClusterLog:
             groups = {which: heads for which, heads in groups.items() if which[0]} or groups
         wanted = self._completed(wanted) if groups else wanted
         with ExitStack() as stack:
-            files = [stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in groups]
+            in_memory = wanted["tail"] is not None  # those entries are there anyway
+            files = [
+                StringIO() if in_memory else stack.enter_context(TemporaryFile("w+", encoding="utf-8")) for _ in groups
+            ]
             for (gid, age), file in zip(sorted(groups), files, strict=True):
                 file.writelines(json.dumps(row) + "\n" for row in self._group(gid, groups[gid, age], form, wanted))
                 file.seek(0)

@@ -64,7 +64,7 @@ SIDES = (3, 4, 6, 7)
 FATES = {"yes": "committed", "no": "never committed", "unknown": "not known to be committed"}
 LOG_KINDS = (
     Kind("entries", "entries of one term, in its colour", colour=2),
-    Kind("compacted", "compacted entries: only their effects are left", colour=QUIET),
+    Kind("compacted", "compacted entries", colour=QUIET),
     Kind("side", "entries of one side of a fork, in its colour", colour=SIDES[0]),
     Kind("fork", "the logs fork here", "sign", sign="▼"),
     Kind("applied", "their effects are in the state on disk", "under"),
