@@ -1,4 +1,4 @@
-"""Simulated networks for Trio programs: any Trio or anyio program runs here unmodified, from a seed, in virtual time.
+"""Simulated networks for async programs: those on Trio, asyncio or anyio run here unmodified, from a seed, in virtual time.
 
     world    `World`: makes hosts and runs a test
     host     `Host`: its programs, clocks and ports; crash, restart, pause
@@ -21,6 +21,9 @@
     time_calls, polling    the same for clocks, and for `select`
     redirects    how a function of C code is changed in place
     other_tools    time-machine and pyfakefs, which change the same things
+    asyncio_process, asyncio_loop, asyncio_selector, asyncio_threads    hosts with `backend="asyncio"`
+    asyncio_internals    all private names of asyncio that they use
+    asyncio_standins, late_imports    what is changed or refused for them outside of the loop
     hangs    where each task waits
     report   what a person needs to understand a failure
 

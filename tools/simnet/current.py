@@ -15,12 +15,25 @@ from types import FrameType
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    import trio
+
+    from shardkv.tools.simnet.asyncio_loop import Loop
     from shardkv.tools.simnet.host import Host
     from shardkv.tools.simnet.world import World
 
 HOST: ContextVar[Host | None] = ContextVar("simulated_host", default=None)
 DEBUGGER = ("pydevd", "_pydev", "debugpy")
 """How the names of its modules begin."""
+ON_ASYNCIO = {
+    "trio.to_thread.run_sync": "asyncio.to_thread",
+    "trio.sleep": "asyncio.sleep",
+    "trio.move_on_after": "asyncio.timeout",
+    "trio.lowlevel.wait_readable": "loop.add_reader",
+    "trio.socket or a Trio stream": "asyncio's streams or an async library",
+    "trio.SocketStream": "asyncio's streams",
+    "Trio's events and channels": "asyncio's events and queues",
+}
+"""What a refusal recommends on an asyncio host."""
 
 
 class _Playing:
@@ -28,6 +41,10 @@ class _Playing:
 
     world: World | None = None
     thread = 0
+    loop: Loop | None = None
+    """The asyncio loop whose callbacks run now."""
+    hidden_task: trio.lowlevel.Task | None = None
+    """The Trio task that runs them."""
     dying = False
     """The running task is one of a dead host, which Python still lets do its `finally` blocks."""
     unswept = 0
@@ -52,6 +69,13 @@ class NotSimulated(RuntimeError):
 class HostDown(BaseException):
     """The host of this task is dead. Raised at whatever the task waits for; nobody outside of it ever sees this."""
 
+    def __new__(cls) -> HostDown:
+        return super().__new__(cls if playing.loop is None else _LoopDown)
+
+
+class _LoopDown(HostDown, SystemExit):
+    """The same on asyncio, whose transports catch every other exception: the line after a fatal `write` would still run."""
+
 
 def host_or_none() -> Host | None:
     """The host that the running code is on. None outside of a world, in threads that have nothing to do with it, and for
@@ -59,7 +83,7 @@ def host_or_none() -> Host | None:
     world = playing.world
     if world is None or _this_thread() != playing.thread or ("pydevd" in sys.modules and _debugger_calls()):
         return None
-    return HOST.get() or world.here
+    return HOST.get() or (world.here if playing.loop is None else playing.loop.host)
 
 
 def _debugger_calls() -> bool:
@@ -94,6 +118,9 @@ def for_real() -> Iterator[None]:
 
 def refuse(what: str, instead: str) -> NotSimulated:
     """The error for something that cannot be simulated. It also ends the world, for the program may catch it."""
+    if (host := host_or_none()) is not None and host._on_asyncio:
+        for name, other in ON_ASYNCIO.items():
+            instead = instead.replace(name, other)
     error = NotSimulated(f"{what} is not possible in a simulated world: {instead}")
     if playing.world is not None:
         playing.world._fail(error)

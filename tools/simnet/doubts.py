@@ -24,6 +24,14 @@ class Doubts:
     """Files outside that it has used, each with another host that has written it."""
     unsynced: dict[str, None] = field(default_factory=dict)
     """Databases that do not sync each commit."""
+    unhandled: dict[str, tuple[float, str, int]] = field(default_factory=dict)
+    """The exceptions that asyncio only logs, by class and line: the time and text of the first, and their number."""
+
+    def note_unhandled(self, kind: str, error: BaseException, at_s: float) -> None:
+        """A callback has failed, or a task that nobody awaits."""
+        new = at_s, str(error).partition("\n")[0][:200], 0
+        old = self.unhandled.get(kind, new)
+        self.unhandled[kind] = *min(old, new)[:2], old[2] + 1
 
     def at_kill(self, host: str) -> Iterator[str]:
         """What is wrong when its programs end."""
@@ -51,6 +59,9 @@ class Doubts:
 
     def report(self, host: str) -> Iterator[str]:
         """Lines for the report of a failure."""
+        for kind, (at_s, text, count) in sorted(self.unhandled.items(), key=lambda item: item[1]):
+            when = f"{f'{count} times, first ' if count > 1 else ''}after {at_s:.4f} s"
+            yield f"{host} had an unhandled {kind}, {when}{text and ': '}{text}"
         for did, files in (("read", self.read), ("written", self.written)):
             if files:
                 yield f"{host} has {did} real files outside of its folder: {_some(sorted(files))}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 from types import FrameType, SimpleNamespace
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import trio
 from trio.lowlevel import Task
@@ -13,8 +13,11 @@ from trio.lowlevel import Task
 from shardkv.tools.simnet.current import HOST
 from shardkv.tools.simnet.tasks import tree
 
+if TYPE_CHECKING:
+    from shardkv.tools.simnet.host import Host
+
 SIMULATOR = __name__.rpartition(".")[0]
-PLUMBING = ("trio", "outcome", "contextlib", SIMULATOR, "shardkv.tools.pytest_plugin")
+PLUMBING = ("trio", "asyncio", "outcome", "contextlib", SIMULATOR, "shardkv.tools.pytest_plugin")
 """Their lines tell nobody what a program does."""
 HEADING = "what the tasks were waiting for:"
 
@@ -25,6 +28,13 @@ def too_late(limit_s: float, places: list[str]) -> AssertionError:
     """The error of a test that has not ended in time. `places` come from `waiting`."""
     lines = [f"the test did not end within {limit_s:g} virtual seconds", HEADING, *(f"  {place}" for place in places)]
     return AssertionError("\n".join(lines))
+
+
+def never_waits(host: Host) -> AssertionError:
+    """The error for an asyncio loop that always has something to do."""
+    assert host._root is not None
+    text = f"the event loop of {host.name} never waits: one of its tasks spins, as with `asyncio.sleep(0)`"
+    return AssertionError("\n  ".join([text, *waiting(host._root)]))
 
 
 def waiting(root: Task) -> list[str]:
@@ -48,6 +58,10 @@ def _places(task: Task, *, ours: bool) -> Iterator[str]:
         yield ""
     elif frames and not (_is_in(frames[0][0], (SIMULATOR,)) and all(_is_in(frame, PLUMBING) for frame, _ in frames)):
         yield place(task)
+    if (host := task.context.get(HOST)) is not None and task is host._root and host._process is not None:
+        for each in host._process.loop.tasks():
+            like: Any = SimpleNamespace(coro=each.get_coro(), context=task.context, name="a task", child_nurseries=())
+            yield from _places(like, ours=False)
     for nursery in task.child_nurseries:
         for child in sorted(nursery.child_tasks, key=lambda child: child._counter):
             yield from _places(child, ours=ours)

@@ -29,6 +29,7 @@ from shardkv.tools.simnet.udp import UdpPort
 from shardkv.tools.simnet.waiting import ANYWHERE, fail
 
 if TYPE_CHECKING:
+    from shardkv.tools.simnet.asyncio_process import Process
     from shardkv.tools.simnet.clocks import Speed
     from shardkv.tools.simnet.network import Address
     from shardkv.tools.simnet.world import World
@@ -127,6 +128,9 @@ class Host:
         self._moments = Moments(self)
         self._doubts = Doubts()
         self._programs: list[partial[Awaitable[Any]]] = []
+        self._new_process: Callable[[Host], Process] | None = None
+        self._process: Process | None = None
+        """On an asyncio host that runs: what runs its programs."""
         self._claims: dict[tuple[str, int], list[Claim]] = {}
         self._busy_ports: dict[int, float] = {}
         self._next_port = FIRST_PORT
@@ -182,7 +186,14 @@ class Host:
         self._programs.append(partial(program, *args))
         if self._nursery is not None:
             self._watch(self._programs[-1])
-            self._in_context(self._nursery.start_soon, partial(program, *args))
+            self._in_context(self._nursery.start_soon, self._on_backend(partial(program, *args)))
+
+    @property
+    def _on_asyncio(self) -> bool:
+        return self._new_process is not None
+
+    def _on_backend(self, program: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+        return program if self._process is None else partial(self._process.run, program)
 
     def _watch(self, program: partial[Any]) -> None:
         if self._disk is not None:
@@ -205,7 +216,7 @@ class Host:
             nonlocal result
             try:
                 with scope:
-                    result = await acapture(_called, program, *args)
+                    result = await acapture(self._on_backend(partial(_called, program, *args)))
                 if self._moments.busy_until_s > self._world.now():  # its last sync takes time, too
                     await trio.lowlevel.cancel_shielded_checkpoint()
             finally:
@@ -250,12 +261,13 @@ class Host:
             tasks.hold(self._root)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            self._process = None if self._new_process is None else self._new_process(self)
             self._doubts.modules.restart()
             for program in self._programs:
                 self._watch(program)
-                nursery.start_soon(program)
+                nursery.start_soon(self._on_backend(program))
             ready.set()
-            await trio.sleep_forever()
+            await (trio.sleep_forever() if self._process is None else self._process.live(nursery))
 
     # --- what can happen to it ---------------------------------------------------------------------------------------
 
@@ -350,7 +362,7 @@ class Host:
 
     def _end_tasks(self, start: Callable[..., None]) -> None:
         """End its tasks. `start` starts the task that does it."""
-        root, self._root, self._nursery = self._root, None, None
+        root, self._root, self._nursery, self._process = self._root, None, None, None
         if root is not None:
             remains = list(self._generators)
             self._generators.clear()
@@ -358,7 +370,7 @@ class Host:
             self._in_context(start, self._bury, root, remains, list(self._runs))
 
     async def _bury(self, root: trio.lowlevel.Task, remains: list[object], runs: list[trio.Event]) -> None:
-        await tasks.end(root, remains, self._has_foreign_code and self._moments.uses_files)
+        await tasks.end(root, remains, self._on_asyncio or (self._has_foreign_code and self._moments.uses_files))
         for over in runs:  # a program that never had a turn has not said it
             over.set()
 

@@ -126,6 +126,11 @@ class Moments:
         """Whether a crash may wait for one of its moments."""
         return self.trap is not None or self.swept
 
+    @property
+    def ends_turn(self) -> bool:
+        """Whether an asyncio loop has to give up its turn before the next callback: time passes, or a point follows."""
+        return self.busy_until_s > self._clock.now or (self._uncut is not None and self.swept)
+
     def _sweep(self) -> Play | None:
         play = self._host._world._sweep
         return play if play is not None and play.watches(self._host) else None
@@ -252,12 +257,16 @@ class Moments:
         self.syncs += 1
         if self._clock.now <= self._sent_s + SYNC_S[0]:
             self._hold_ups = HOLD_UPS
-        seconds = self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
+        seconds = self.sync_s()
         if self._host._in_thread:
             self._syncing.add(self._in_thread)
             self._host._asleep_s += seconds
         else:
             self._spend(seconds)
+
+    def sync_s(self) -> float:
+        """How long the next sync takes."""
+        return self._rng.uniform(*SYNC_S) + (self._rng.uniform(*SLOWER_S) if self.slow else 0.0)
 
     def thread_waits_s(self, function: Any) -> float:
         """How long it takes until a thread begins. For one that syncs, other tasks must be able to come first."""
@@ -292,5 +301,6 @@ def _where(what: str) -> str:
 
 def _name(function: Any) -> str:
     while isinstance(function, partial):
-        function = function.func
+        is_wrapper = function.args and _name(function.func) == "Context.run"  # as in `asyncio.to_thread`
+        function = function.args[0] if is_wrapper else function.func
     return str(getattr(function, "__qualname__", type(function).__qualname__))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sysconfig
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import PurePath
 from types import CodeType, FrameType
@@ -36,12 +37,22 @@ class Line(NamedTuple):
 
 def calling_line(frame: FrameType | None) -> Line | None:
     """The program's line that has led to this frame. If it has none, that of a library."""
-    library = None
+    return own_line(_callers(frame))
+
+
+def _callers(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
     while frame is not None and frame.f_code.co_name != "unrolled_run":  # Trio's loop: above it is who runs the world
+        yield frame, frame.f_lineno
+        frame = frame.f_back
+
+
+def own_line(frames: Iterable[tuple[FrameType, int]]) -> Line | None:
+    """The first of these lines that is the program's. If there is none, the first of a library."""
+    library = None
+    for frame, number in frames:
         code = frame.f_code
         if not is_tool(frame.f_globals.get("__name__") or "", code.co_filename):
             if not is_installed(code.co_filename):
-                return Line(code, frame.f_lineno)
-            library = library or Line(code, frame.f_lineno)
-        frame = frame.f_back
+                return Line(code, number)
+            library = library or Line(code, number)
     return library

@@ -64,7 +64,10 @@ class Socket(RealSocket):
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         if fileno is not None:
-            raise refuse(f"a socket from file descriptor {fileno}", "make one with socket.socket() or trio.socket")
+            if (known := this_host()._world._sockets.get(fileno)) is None or not known._is_detached:
+                raise refuse(f"a socket from file descriptor {fileno}", "make one with socket.socket()")
+            self._take_over(known, fileno)
+            return
         self._family = socket.AF_INET if family == -1 else socket.AddressFamily(family)
         self._kind = socket.SOCK_STREAM if type == -1 else socket.SocketKind(type & 0xF)
         if self._family not in (socket.AF_INET, socket.AF_INET6) or self._kind not in (
@@ -84,7 +87,16 @@ class Socket(RealSocket):
         """`connect` has begun, and no later call of it has told how that ended."""
         self._inheritable = False
         self._fd = next(_fds)
+        self._copies = {self._fd}
+        """The open descriptors of this socket. `dup` adds one."""
+        self._is_detached = False
         self.host._world._sockets[self._fd] = self
+
+    def _take_over(self, other: Socket, fd: int) -> Socket:
+        vars(self).update(vars(other), _fd=fd, _is_detached=False)
+        self._copies.add(fd)
+        self.host._world._sockets[fd] = self
+        return self
 
     # --- what it is ------------------------------------------------------------------------------------------------
 
@@ -353,7 +365,10 @@ class Socket(RealSocket):
         """See `socket.socket`."""
         if self._fd >= 0:
             self.host._world._sockets.pop(self._fd, None)
+            self._copies.discard(self._fd)
             self._fd = -1
+            if self._copies:
+                return
             if isinstance(self.waits, End | Listener | UdpPort):
                 self.waits.close()
             if self._claim is not None:
@@ -361,11 +376,17 @@ class Socket(RealSocket):
 
     def detach(self) -> int:
         """See `socket.socket`. The number is of no use outside of the world."""
-        raise refuse("socket.detach()", "keep the socket object")
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            Socket.__new__(Socket)._take_over(self, fd)._is_detached = True
+        return fd
 
-    def dup(self) -> NoReturn:
+    def dup(self) -> Socket:
         """See `socket.socket`."""
-        raise refuse("socket.dup()", "keep the socket object")
+        self._check_open()
+        if not isinstance(self.waits, End | Listener):  # the copy would miss a later `bind` or `connect`
+            raise refuse("dup() of a socket that is no TCP connection or listener", "keep the socket object")
+        return Socket.__new__(Socket)._take_over(self, next(_fds))
 
     def makefile(self, *args: Any, **kwargs: Any) -> NoReturn:
         """See `socket.socket`."""
@@ -566,6 +587,10 @@ class TrioSocket(trio.socket.SocketType):
     def __exit__(self, *args: object) -> None:
         self.close()
 
+    def dup(self) -> TrioSocket:
+        """See `socket.socket`."""
+        raise refuse("dup() of a Trio socket", "keep the socket object")
+
     def shutdown(self, flag: int) -> None:
         """See `socket.socket`."""
         self._sock.shutdown(flag)
@@ -677,7 +702,7 @@ def _writing(name: str) -> Callable[..., Any]:
 
 for _make, _names in (
     (_same, "fileno getpeername getsockname getsockopt setsockopt listen get_inheritable set_inheritable"),
-    (_same, "close detach dup"),
+    (_same, "close detach"),
     (_reading, "recv recv_into recvfrom recvfrom_into recvmsg recvmsg_into"),
     (_writing, "send sendmsg"),
 ):

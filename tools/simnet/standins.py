@@ -267,7 +267,9 @@ async def _rest(host: Host, cushion: float = 0.0) -> None:
         await trio.sleep(cushion)
 
 
-def _refused(real: Callable[..., Any], what: str, instead: str) -> Callable[..., Any]:
+def refused(real: Callable[..., Any], what: str, instead: str) -> Callable[..., Any]:
+    """A stand-in that raises `NotSimulated` on a host."""
+
     @functools.wraps(real)
     def stand_in(*args: Any, **kwargs: Any) -> Any:
         if host_or_none() is not None:
@@ -278,22 +280,22 @@ def _refused(real: Callable[..., Any], what: str, instead: str) -> Callable[...,
 
 
 _NO_THREADS = "use trio.to_thread.run_sync, or start the thread before the world"
-_NO_PROCESSES = "run the other program as a host of its own, or start it before the world"
+NO_PROCESSES = "run the other program as a host of its own, or start it before the world"
 _start: Any
 for _start in (_thread.start_new_thread, os.fork, os.forkpty, os.posix_spawn, os.posix_spawnp, os.system):
-    _instead = _NO_THREADS if _start is _thread.start_new_thread else _NO_PROCESSES
-    REPLACED[id(_start)] = (_start, _refused(_start, f"{_start.__name__}()", _instead))
+    _instead = _NO_THREADS if _start is _thread.start_new_thread else NO_PROCESSES
+    REPLACED[id(_start)] = (_start, refused(_start, f"{_start.__name__}()", _instead))
 _start = trio.lowlevel.start_thread_soon  # it may have an idle thread, and start none
-REPLACED[id(_start)] = (_start, _refused(_start, "a real thread", "write trio.to_thread.run_sync where it is called"))
+REPLACED[id(_start)] = (_start, refused(_start, "a real thread", "write trio.to_thread.run_sync where it is called"))
 
 ATTRIBUTES: tuple[tuple[Any, str, Any], ...] = (
     (random.Random, "seed", _seed),
-    (threading.Thread, "start", _refused(threading.Thread.start, "a real thread", _NO_THREADS)),
-    (subprocess.Popen, "__init__", _refused(subprocess.Popen.__init__, "a real process", _NO_PROCESSES)),
+    (threading.Thread, "start", refused(threading.Thread.start, "a real thread", _NO_THREADS)),
+    (subprocess.Popen, "__init__", refused(subprocess.Popen.__init__, "a real process", NO_PROCESSES)),
     (
         RealSocket,
         "__init__",
-        _refused(RealSocket.__init__, "a real socket", "use socket.socket() as it is in the world"),
+        refused(RealSocket.__init__, "a real socket", "use socket.socket() as it is in the world"),
     ),
     (logging.Logger, "addHandler", add_handler),
     *((shutil, name, False) for name in vars(shutil) if name.startswith("_USE_CP_")),  # it hides errors of these
@@ -333,13 +335,18 @@ def _hash_again() -> None:
         functions.update(real, (vars(os)[function.__name__] for function in real if id(function) in REPLACED))
 
 
+def set_until(undo: ExitStack, owner: Any, name: str, stand_in: Any) -> None:
+    """Set an attribute of a class or module until `undo` is closed."""
+    before = vars(owner).get(name)
+    setattr(owner, name, stand_in)
+    undo.callback(delattr, owner, name) if before is None else undo.callback(setattr, owner, name, before)
+
+
 @contextmanager
 def _objects_changed() -> Iterator[None]:
     with ExitStack() as undo:
         for cls, name, stand_in in _REPLACED_IN_CLASSES:
-            before = vars(cls).get(name)
-            setattr(cls, name, stand_in)
-            undo.callback(delattr, cls, name) if before is None else undo.callback(setattr, cls, name, before)
+            set_until(undo, cls, name, stand_in)
         for redirect in REDIRECTS:
             undo.enter_context(redirect)
         yield

@@ -1,4 +1,4 @@
-"""Crash points before the statements of SQLite and the commits of LMDB.
+"""Crash points before the statements of SQLite and the commits of LMDB. In a thread, a commit takes as long as a sync.
 
 The methods are replaced in their classes while a world runs. So it does not matter how a program calls them.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from shardkv.tools.simnet.databases import lmdb, real_execute, sqlite3
 from shardkv.tools.simnet.redirects import set_in_class
 
 if TYPE_CHECKING:
+    from shardkv.tools.simnet.host import Host
     from shardkv.tools.simnet.moments import Moments
 
 MAY_COMMIT = re.compile(r"\b(COMMIT|END|RELEASE)\b", re.IGNORECASE)
@@ -97,6 +98,18 @@ def _short(sql: object) -> str:
     return text if len(text) <= 50 else f"{text[:47]}..."
 
 
+def _progress(host: Host, owner: Any) -> int | None:
+    """A number that changes with each commit of this connection, cursor or transaction. None in a transaction of SQLite."""
+    if lmdb is not None and isinstance(owner, lmdb.Transaction):
+        commits = 0
+        for database in list(host._handles.databases):
+            with suppress(lmdb.Error):  # it is closed
+                commits += database.info()["last_txnid"] if isinstance(database, lmdb.Environment) else 0
+        return commits
+    connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
+    return None if connection.in_transaction else int(connection.total_changes)
+
+
 def _stand_in(database: str, cls: type, name: str) -> Method:
     real, call = vars(cls)[name], "commit" if name == "__exit__" else name
     in_parts: dict[str, Method] = {"executemany": _by_row, "executescript": _by_statement}
@@ -105,10 +118,23 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
     def method(*args: Any, **options: Any) -> Any:
         __tracebackhide__ = True
         host = host_or_none()
-        if host is None or host._disk is None or playing.dying or not (moments := host._moments).watched:
+        if host is None or host._disk is None or playing.dying or not (host._in_thread or host._moments.watched):
             return real(*args, **options)
         if name in EXECUTES and cls is not sqlite3.Cursor:
             return getattr(sqlite3.Connection.cursor(args[0]), name)(*args[1:], **options)
+        if not host._in_thread or not host._disk.has_databases:
+            return with_points(host, *args, **options)
+        before = _progress(host, args[0])
+        result = with_points(host, *args, **options)
+        after = _progress(host, args[0])
+        if after != before if after is not None else call == "commit":  # with `autocommit=False` the next one has begun
+            host._asleep_s += host._moments.sync_s()
+        return result
+
+    def with_points(host: Host, /, *args: Any, **options: Any) -> Any:
+        __tracebackhide__ = True
+        if host._disk is None or not (moments := host._moments).watched:
+            return real(*args, **options)
         if not host._handles.databases:
             moments.no_point(f"calls of {database} on a database that the program did not open itself")
             return real(*args, **options)

@@ -10,6 +10,7 @@ import gc
 import inspect
 import sys
 import traceback
+import warnings
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import pairwise
@@ -41,9 +42,25 @@ def tree(root: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
             yield from tree(task)
 
 
+@contextmanager
+def hidden() -> Iterator[None]:
+    """In the block Trio knows of no running task, so its waits raise `RuntimeError`. They would corrupt the task."""
+    state = trio._core._run.GLOBAL_RUN_CONTEXT
+    task = playing.hidden_task = state.task
+    del state.task
+    try:
+        yield
+    finally:
+        state.task, playing.hidden_task = task, None
+
+
+def _current() -> trio.lowlevel.Task:
+    return playing.hidden_task or trio.lowlevel.current_task()
+
+
 def runs_below(root: trio.lowlevel.Task | None) -> bool:
     """Whether the running task is below this one."""
-    task = trio.lowlevel.current_task()
+    task = _current()
     while task is not root and task.parent_nursery is not None:
         task = task.parent_nursery.parent_task
     return task is root
@@ -244,7 +261,7 @@ def seize(root: trio.lowlevel.Task, remains: list[object]) -> None:
     for task in list(tree(root)):
         if not isinstance(task.coro, _Ending):
             _Ending(task, remains, is_root=task is root)
-        if task is trio.lowlevel.current_task():
+        if task is _current():
             playing.dying = True  # for the rest of its turn
 
 
@@ -255,12 +272,11 @@ async def end(root: trio.lowlevel.Task, remains: list[object], collect: bool) ->
     assert parent is not None
     for _ in range(MOST_ROUNDS):
         if root not in parent.child_tasks:
-            playing.dying = True  # so that no `__del__` changes anything
-            _close_generators(remains)
-            remains.clear()
-            if collect:
-                gc.collect()
-            playing.dying = False
+            with as_dead():
+                _close_generators(remains)
+                remains.clear()
+                if collect:
+                    gc.collect()
             return
         seize(root, remains)  # also a task that `Nursery.start` has moved here
         for task in list(tree(root)):
@@ -270,6 +286,17 @@ async def end(root: trio.lowlevel.Task, remains: list[object], collect: bool) ->
                 task._attempt_abort(_raise_host_down)
         await trio.lowlevel.cancel_shielded_checkpoint()
     raise Unending(f"the tasks below {root.name} do not end")
+
+
+@contextmanager
+def as_dead() -> Iterator[None]:
+    """No `finally` block or `__del__` that runs in the block changes anything, or warns of what a crash has left open."""
+    dying, playing.dying = playing.dying, True
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            yield
+    finally:
+        playing.dying = dying
 
 
 @contextmanager

@@ -275,7 +275,7 @@ class End(Waitable):
             self._read_meanwhile += size  # this side cannot know it yet
             return
         self.unread -= size
-        if self._writer is not None and self.writable:
+        if self.has_writer and self.writable:
             self.net._clock.later(self.net._delay(self._other.host, self.host), self._has_room)
 
     def _has_room(self) -> None:

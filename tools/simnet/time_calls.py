@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -78,7 +79,9 @@ def _wait(self: threading.Condition, timeout: float | None = None) -> bool:
     host = host_or_none()
     if host is None or (timeout is not None and timeout <= 0):
         return _real_wait(self, timeout)
-    alone = threading.active_count() == 1
+    alone = threading.active_count() == 1 or host._on_asyncio
+    if host._on_asyncio and host._in_thread and (timeout is None or _is_for_a_future()):
+        raise refuse("a thread that waits for the event loop or another thread", "await the result in a task instead")
     if timeout is None and alone:
         raise refuse("waiting for another thread", "there is none; use Trio's events and channels")
     if _real_wait(self, 0 if alone else timeout):
@@ -86,6 +89,11 @@ def _wait(self: threading.Condition, timeout: float | None = None) -> bool:
     assert timeout is not None
     block(host, f"waiting {timeout:g} s for another thread", timeout, "use Trio's events and channels")
     return False
+
+
+def _is_for_a_future() -> bool:
+    """As in `run_coroutine_threadsafe(...).result(5)`, which would always time out."""
+    return str(sys._getframe(2).f_globals.get("__name__")).startswith("concurrent.futures")
 
 
 replaces(threading.Condition, "wait", _wait)

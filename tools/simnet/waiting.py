@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import select
+from collections.abc import Callable
+from selectors import EVENT_READ, EVENT_WRITE
 from typing import NoReturn
 
 import trio
@@ -25,6 +27,20 @@ class Waitable:
     def __init__(self) -> None:
         self._reader: trio.lowlevel.Task | None = None
         self._writer: trio.lowlevel.Task | None = None
+        self.watchers: dict[int, tuple[int, Callable[[], None]]] = {}
+        """By descriptor: the events for which an asyncio loop waits, and what tells it."""
+
+    @property
+    def has_writer(self) -> bool:
+        """Whether a task or a loop waits to write."""
+        if self.watchers and any(events & EVENT_WRITE for events, _ in self.watchers.values()):
+            return True
+        return self._writer is not None
+
+    def _tell_watchers(self, event: int) -> None:
+        for events, tell in self.watchers.values():
+            if events & event:
+                tell()
 
     @property
     def readable(self) -> bool:
@@ -72,12 +88,16 @@ class Waitable:
 
     def wake_reader(self) -> None:
         """It is readable now."""
+        if self.watchers:
+            self._tell_watchers(EVENT_READ)
         if self._reader is not None:
             task, self._reader = self._reader, None
             trio.lowlevel.reschedule(task)
 
     def wake_writer(self) -> None:
         """It is writable now."""
+        if self.watchers:
+            self._tell_watchers(EVENT_WRITE)
         if self._writer is not None:
             task, self._writer = self._writer, None
             trio.lowlevel.reschedule(task)

@@ -16,13 +16,22 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import trio
 
 from shardkv.tools.common.fault_names import kinds_in
 from shardkv.tools.common.scheduler import seeded_scheduler
-from shardkv.tools.simnet import databases, hangs, other_tools, standins, statements, tasks
+from shardkv.tools.simnet import (
+    asyncio_standins,
+    databases,
+    hangs,
+    late_imports,
+    other_tools,
+    standins,
+    statements,
+    tasks,
+)
 from shardkv.tools.simnet import name_calls as name_calls
 from shardkv.tools.simnet import polling as polling
 from shardkv.tools.simnet.current import HOST, playing
@@ -179,10 +188,20 @@ class World:
         program: Callable[..., Awaitable[Any]] | None = None,
         *args: Any,
         addresses: tuple[str, ...] = (),
+        backend: Literal["trio", "asyncio"] = "trio",
     ) -> Host:
         """A new host, which is up at once. Others reach it by its name. `program(*args)` runs on it, now and after each
-        restart. Without `addresses` it gets an IPv4 address."""
+        restart. Without `addresses` it gets an IPv4 address.
+
+        With `backend="asyncio"` all its programs run on an asyncio event loop, also those of `Host.add` and `Host.run`.
+        """
+        if backend not in ("trio", "asyncio"):
+            raise ValueError(f'backend must be "trio" or "asyncio", not {backend!r}')
         host = self._new_host(name, addresses, Host)
+        if backend == "asyncio":
+            from shardkv.tools.simnet.asyncio_process import Process  # it checks private names of asyncio
+
+            host._new_process = Process
         self._made.append(name)
         if program is not None:
             host.add(program, *args)
@@ -291,6 +310,7 @@ class World:
             dates_in_place(),
             self._everything_seeded(),
             standins.in_place(),
+            late_imports.in_place(asyncio_standins.LIBRARIES),
             databases.in_place(),
             statements.in_place(),
             tasks.dead_are_quiet(),
@@ -305,8 +325,9 @@ class World:
                 enter(self.here)
                 for host in self.net.hosts.values():
                     host._handles.close()
-        if self._errors or error:
-            raise self._errors[0] if self._errors else error  # type: ignore[misc]
+        if (error := self._errors[0] if self._errors else error) is not None:
+            asyncio_standins.add_hint(error)
+            raise error
         self.net._check_links()
         for host in self.net.hosts.values():
             host._warn(host._doubts.at_end(host.name))
@@ -318,6 +339,10 @@ class World:
             self._early.append(partial(contextvars.copy_context().run, self._spawn, act, *args))
         else:
             self._nursery.start_soon(act, *args)
+
+    @property
+    def _is_ending(self) -> bool:
+        return self._nursery is not None and self._nursery.cancel_scope.cancel_called
 
     def _fail(self, error: BaseException) -> None:
         """End the world with an error, even if the program catches it where it is raised."""

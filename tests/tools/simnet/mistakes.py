@@ -6,6 +6,7 @@ checks after each new connection that no acknowledged value is lost or damaged.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sqlite3
@@ -13,6 +14,7 @@ import zlib
 from contextlib import closing, suppress
 from pathlib import Path
 
+import sniffio
 import trio
 
 from shardkv.testing import World
@@ -34,6 +36,12 @@ def write_synced(path, data):
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
+
+
+def in_thread(function, *args):
+    return (trio.to_thread.run_sync if sniffio.current_async_library() == "trio" else asyncio.to_thread)(
+        function, *args
+    )
 
 
 class Store:
@@ -83,7 +91,7 @@ class RenameBeforeSync(Files):
 
 class OverwriteInPlace(Files):
     async def put(self, key, value, answer):
-        await trio.to_thread.run_sync(self.save, key, value)
+        await in_thread(self.save, key, value)
         await answer()
 
     def save(self, key, value):
@@ -194,7 +202,7 @@ class AnswerBeforeSync(Log):
             self.append(file, key, value)
             if self.wrong:
                 await answer()
-            await trio.to_thread.run_sync(os.fsync, file.fileno())
+            await in_thread(os.fsync, file.fileno())
         if not self.wrong:
             await answer()
 
@@ -289,6 +297,38 @@ async def serve(kind, wrong):
             nursery.cancel_scope.cancel()
 
 
+async def serve_on_asyncio(kind, wrong):
+    """The same on asyncio's streams. Cancelling would not stop a thread, so a lock lets the old connection finish first."""
+    store, values, newest, lock = kind(wrong), None, None, asyncio.Lock()
+
+    async def talk(reader, writer):
+        async def answer(line=b"+"):
+            writer.write(line + b"\n")
+            await writer.drain()
+
+        nonlocal values, newest
+        newest = writer
+        with closing(writer), suppress(OSError, asyncio.IncompleteReadError):
+            while True:
+                key, _, value = (await reader.readuntil())[:-1].partition(b" ")
+                async with lock:
+                    if writer is not newest:
+                        return
+                    values, known = None, store.load() if values is None else values
+                    if value:
+                        await store.put(key, value, answer)
+                        known[key] = value
+                    else:
+                        await answer(known.get(key, b"").hex().encode())
+                    values = known
+
+    await (await asyncio.start_server(talk, "0.0.0.0", 8000)).serve_forever()
+
+
+def start(world, kind, wrong, backend):
+    return world.host("server", serve if backend == "trio" else serve_on_asyncio, kind, wrong, backend=backend)
+
+
 def value_of(number):
     """Longer than a page, so that it can be torn."""
     return b"%06d" % number * 800
@@ -330,7 +370,7 @@ class Client:
             await trio.sleep(1.5)
 
 
-async def write_twice(world, kind, wrong):
+async def write_twice(world, kind, wrong, backend="trio"):
     """The form of a test for a sweep: it reconnects, and ends with a power cut and a check."""
 
     async def until_done(*steps):
@@ -350,7 +390,7 @@ async def write_twice(world, kind, wrong):
         await client.write(stream)
 
     VALUES.clear()
-    host, client = world.host("server", serve, kind, wrong), Client()
+    host, client = start(world, kind, wrong, backend), Client()
     await until_done(write)
     await until_done(write)
     host.crash()
@@ -358,12 +398,12 @@ async def write_twice(world, kind, wrong):
     await until_done(client.check)
 
 
-def play(kind, wrong, seed):
+def play(kind, wrong, seed, backend="trio"):
     """Returns the number of acknowledged writes, and the report. Raises `AssertionError` if a value is lost, and
     `NotSimulated` if the server keeps values in its module."""
 
     async def main():
-        world.host("server", serve, kind, wrong)
+        start(world, kind, wrong, backend)
         client = Client()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(client.run)

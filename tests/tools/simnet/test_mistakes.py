@@ -30,21 +30,29 @@ ALIKE = ((NoChecksum, TornTailKept, SyncErrorIgnored), (NoSyncOfTheFolder, Remov
 TWINS = [*ALIKE, *((kind,) for kind in SERVERS if not any(kind in group for group in ALIKE))]
 
 
-def play_seeds(kinds, wrong, count):
-    return sum(play(kinds[seed % len(kinds)], wrong, seed)[0] for seed in range(1, count + 1))
+def play_seeds(kinds, wrong, count, backend="trio"):
+    return sum(play(kinds[seed % len(kinds)], wrong, seed, backend)[0] for seed in range(1, count + 1))
 
 
 @pytest.mark.parametrize("kind", SERVERS)
-def test_the_mistake_is_caught_within_20_seeds(kind) -> None:
+@pytest.mark.parametrize("backend", ["trio", pytest.param("asyncio", marks=pytest.mark.slow)])
+def test_the_mistake_is_caught_within_20_seeds(kind, backend) -> None:
     error, text = (NotSimulated, "mistakes.VALUES") if kind is StateInMemory else (AssertionError, "lost or damaged")
     with pytest.raises(error, match=text):
-        play_seeds([kind], True, 20)
+        play_seeds([kind], True, 20, backend)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", TWINS, ids=lambda kinds: kinds[0].__name__)
 def test_the_twin_passes(kinds) -> None:
     assert play_seeds(kinds, False, 200) > 1000, "the server has hardly worked"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SERVERS)
+@pytest.mark.parametrize("seeds", [3, pytest.param(100, marks=[pytest.mark.long, pytest.mark.system])])
+def test_the_twin_passes_on_asyncio(kind, seeds) -> None:
+    assert play_seeds([kind], False, seeds, "asyncio") > 3 * seeds, "the server has hardly worked"
 
 
 @pytest.mark.slow
@@ -59,16 +67,19 @@ def test_twins_that_share_their_seeds_play_alike(kinds) -> None:
 
 @pytest.mark.mostly_slow
 @pytest.mark.parametrize("kind", NEED_NO_DISK_FAULT)
-def test_a_sweep_catches_the_mistake_that_needs_no_disk_fault(kind) -> None:
-    sweep = swept(write_twice, kind, True, most_failures=1)
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_sweep_catches_the_mistake_that_needs_no_disk_fault(kind, backend) -> None:
+    sweep = swept(write_twice, kind, True, backend, most_failures=1)
     error = sweep.first.error or sweep.failures[0][1].error
     assert ("mistakes.VALUES" if kind is StateInMemory else "lost or damaged") in error
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", NEED_NO_DISK_FAULT)
-def test_the_twin_passes_a_sweep(kind) -> None:
-    summary = swept(write_twice, kind, False, runs=120).summary()
+@pytest.mark.parametrize(
+    ("kind", "backend"), [*((kind, "trio") for kind in NEED_NO_DISK_FAULT), (AnswerBeforeSync, "asyncio")]
+)
+def test_the_twin_passes_a_sweep(kind, backend) -> None:
+    summary = swept(write_twice, kind, False, backend, runs=120).summary()
     assert re.match(r"(\d\d) of \1 points of server, [a-z ]*\d+ disk states", summary), summary
 
 

@@ -162,3 +162,29 @@ def test_a_debugger_stops_in_a_program_and_the_seed_goes_on_as_without_it(tmp_pa
                 assert process.wait(120) == 0
         finally:
             process.kill()
+
+
+C_LIBRARIES = """
+import asyncio, os
+import pytest
+from shardkv.testing import NotSimulated, World
+
+@pytest.mark.parametrize("call", [  # the first world of each library imports it
+    "grpc.aio.server()", "grpc.aio.insecure_channel('unix:socket')", "uvloop.new_event_loop()", "uvloop.run(asyncio.sleep(1))"
+])
+def test_refused(call):
+    name, world, before = call.partition(".")[0], World(), os.listdir("/proc/self/fd")
+    with pytest.raises(NotSimulated, match=f"^{name}.* is not possible"):
+        world.run(world.host("app", backend="asyncio").run, exec, f"import asyncio, {name}; {call}", {})
+    assert os.listdir("/proc/self/fd") == before
+
+def test_afterwards():
+    import uvloop
+    assert uvloop.run(asyncio.sleep(0, 5)) == 5
+"""
+
+
+@pytest.mark.system
+def test_grpc_and_uvloop_are_refused_before_they_open_anything(tmp_path, monkeypatch):
+    installed("services", monkeypatch)
+    assert "5 passed" in (said := suite(tmp_path, C_LIBRARIES)) and "failed" not in said, said
