@@ -29,9 +29,11 @@ aside = cmp -s $(PINS) .venv/$(1)/pins || { rm -rf .venv/$(1) && $(BASE_PYTHON) 
 environment = $(2) -m venv --clear --without-pip .venv/$(1) && \
 	$(2) -m pip --python .venv/$(1)/bin/python $(INSTALL) --only-binary=:all: --no-compile $(3) --editable '.[dev]'
 
-# The second Python, and the tests of code that relies on the interpreter's internals: opcodes, signals, ctypes.
+# The second Python, and the tests of code that relies on the interpreter's internals: opcodes, signals, ctypes, asyncio.
 NEW_VERSION := 3.14
-NEW_PYTHON_TESTS := $(addprefix tests/tools/simnet/test_,files.py crashes.py) \
+# `make test-release` also runs them on the versions in between.
+OTHER_VERSIONS := 3.12 3.13
+NEW_PYTHON_TESTS := $(addprefix tests/tools/simnet/test_,files.py crashes.py asyncio.py asyncio_libraries.py) \
 	$(addprefix tests/shardkv/client/test_,interrupts.py life.py)
 
 # Keep compiled modules, also where the environment says otherwise: tests start hundreds of Python processes.
@@ -130,27 +132,28 @@ test-system: test-tools ## Run the tests that need more of the machine, also the
 	$(PY) -m pytest -m "$(SYSTEM_TESTS)" -rs -n 2 --dist loadgroup $(ARGS)
 	@$(MAKE) --no-print-directory docs
 
-new-python: .venv/new-python/ready
+new-python: .venv/python$(NEW_VERSION)/ready
 
-.venv/new-python/ready: pyproject.toml $(PINS) Makefile | setup
-	@export PATH="$$PWD/.venv/conda/bin:$$PATH"; \
+.venv/python$(NEW_VERSION)/ready: pyproject.toml $(PINS) Makefile | setup
+	@export PATH="$$PWD/.venv/conda$(NEW_VERSION)/bin:$$PATH"; \
 	if python$(NEW_VERSION) -m pip --version >/dev/null 2>&1; then :; \
 	elif command -v micromamba >/dev/null; then \
-		micromamba create -q -y --no-pyc -p "$$PWD/.venv/conda" -c conda-forge python=$(NEW_VERSION) pip && hash -r; \
+		micromamba create -q -y --no-pyc -p "$$PWD/.venv/conda$(NEW_VERSION)" -c conda-forge python=$(NEW_VERSION) pip && hash -r; \
 	else echo "new-python: put python$(NEW_VERSION) with pip on the PATH, or micromamba to install it" >&2; false; fi && \
-	$(call environment,new-python,python$(NEW_VERSION),-c $(PINS))
+	$(call environment,python$(NEW_VERSION),python$(NEW_VERSION),-c $(PINS))
 	@touch $@
 
 test-new-python: new-python ## Run the tests that rely on Python's internals on a new Python
-	.venv/new-python/bin/python -m pytest $(NEW_PYTHON_TESTS) -m "not long" -n 2 --dist worksteal $(ARGS)
+	.venv/python$(NEW_VERSION)/bin/python -m pytest $(NEW_PYTHON_TESTS) -m "not long" -n 2 --dist worksteal $(ARGS)
 
 test-unpinned: setup ## Run the tests with the newest packages, as users get them
 	@$(call environment,unpinned,$(BASE_PYTHON))
 	.venv/unpinned/bin/python -m pytest -m "not system and not scenario and not long" -n $(WORKERS) --dist loadgroup $(ARGS)
 
-test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds, and the `long` tests
+test-release: ## Everything that a release must pass: .ci/run, the newest packages, more seeds and Pythons, and the `long` tests
 	.ci/run
 	@$(MAKE) --no-print-directory test-unpinned simulate test-system SYSTEM_TESTS=long
+	@for version in $(OTHER_VERSIONS); do $(MAKE) --no-print-directory test-new-python NEW_VERSION=$$version || exit; done
 
 build/api/api.md: setup
 	@$(call aside,docs,-c $(PINS) $(DOCS_EXTRA))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast
 
 import trio
 
-from shardkv.client.loop import EXITING, Door, loop
+from shardkv.client.loop import EXITING, Door, SimulatedDoor, loop
 from shardkv.errors import Maybe, leaves
 from shardkv.raftlog.net.base import report
 
@@ -114,13 +114,14 @@ class Background:
         self._is_closed = True
         if self._door is None or self._process != os.getpid():
             return False
-        closing.add(self)
+        if not isinstance(self._door, SimulatedDoor):  # its host may be dead
+            closing.add(self)
         return self.soon(self._close, waiter)
 
     def close(self) -> None:
         """Close the network. Calls that are still running raise `Maybe`. It may be called again."""
         closed: _Outcome = SimpleQueue()
-        if self.close_soon(closed) and not loop.is_here():
+        if self.close_soon(closed) and not loop.is_here() and not isinstance(self._door, SimulatedDoor):
             closed.get()
 
     async def aclose(self) -> None:
@@ -140,6 +141,8 @@ class Background:
         self._check_process()
         # Not `wrap_future`: it keeps 20 more objects for each waiting call, and the garbage collector visits them all.
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        if self._door is None and (start := getattr(future.get_loop(), "start_simulated_thread", None)):
+            self._door = SimulatedDoor(start)
         scope = trio.CancelScope()
         try:
             self._start(work, future, scope)

@@ -229,9 +229,14 @@ def _now() -> _Moment:
 def _way_here() -> Callable[[Callable[[], None]], object]:
     """A function that makes a call in this loop of Trio, from any thread, unless the loop has ended."""
     token, soon = trio.lowlevel.current_trio_token(), soon_here()
-    return lambda call: (
-        call() if trio.lowlevel.in_trio_run() and trio.lowlevel.current_trio_token() is token else soon(call)
-    )
+
+    def is_here() -> bool:
+        try:  # not `in_trio_run`: that is false on a simulated asyncio host
+            return trio.lowlevel.current_trio_token() is token
+        except RuntimeError:
+            return False
+
+    return lambda call: call() if is_here() else soon(call)
 
 
 class Holds(set["_Hold"]):

@@ -16,7 +16,8 @@ from contextlib import suppress
 from queue import SimpleQueue
 from threading import Thread, current_thread, get_ident
 from time import perf_counter
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, cast
 
 import trio
 
@@ -92,6 +93,24 @@ class Door:
         self._is_shut = True
         self._bell.close()
         self._button.close()
+
+
+class SimulatedDoor(Door):
+    """On an asyncio host of a simulated world, Trio tasks of that host stand for the loop's thread. `start` starts one."""
+
+    def __init__(self, start: Callable[..., None]) -> None:
+        self.nursery = cast("trio.Nursery", SimpleNamespace(start_soon=start))
+        self.closers, self._calls, self.is_ending = set(), deque(), False
+
+    def soon(self, call: Callable[..., object], *args: Any) -> bool:
+        """See `Door.soon`."""
+        self._calls.append((call, args))
+        self.nursery.start_soon(self.serve)
+        return True
+
+    async def serve(self) -> None:
+        """Make the calls that wait now."""
+        self._make_calls()
 
 
 class Loop:

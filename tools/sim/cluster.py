@@ -48,6 +48,7 @@ from shardkv.tools.sim.network import SimHost
 from shardkv.tools.sim.tcp import TOKENS, TcpDriver, TcpNetwork
 from shardkv.tools.sim.world import SimWorld
 from shardkv.tools.simnet import World
+from shardkv.tools.simnet.current import playing
 
 
 @dataclass(slots=True)
@@ -306,6 +307,8 @@ class SimCluster(CrashableGroups):
             kv = Client(self._own_router(rpc, machine, rng), deadline_s=deadline_s, sessions=sessions, resend=resend)
         if type(self._world.net) is TcpNetwork:  # in a `World` the client shares its host
             kv._use(Runtime.with_driver(kv, TcpDriver(rpc)))
+        elif playing.loop is not None:
+            kv._use(Runtime(run=playing.loop.run_on_trio))
         return kv
 
     def _own_router(self, rpc: RpcClient, machine: SimHost, rng: Random) -> Router:

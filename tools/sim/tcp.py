@@ -25,7 +25,7 @@ from shardkv.raftlog.net.tcp_client import TcpRpcClient
 from shardkv.raftlog.net.tcp_server import TcpServer
 from shardkv.tools.sim.network import RELIABLE, NetConditions, SimHost, SimNetwork
 from shardkv.tools.simnet import Host, HostCrashed, LinkConditions, World
-from shardkv.tools.simnet.current import HOST
+from shardkv.tools.simnet.current import HOST, playing
 
 CLUSTER = bytes(16)
 PORT = 7000
@@ -85,7 +85,10 @@ class TcpHost(SimHost):
 
     def run(self, program: Callable[[], Awaitable[Any]]) -> None:
         """Run a program there until the host dies."""
-        self.machine._world._spawn(self._run, program)
+        if not self.machine._on_asyncio:
+            self.machine._world._spawn(self._run, program)
+        elif self.machine._process is not None and not playing.dying:
+            self.machine._process.loop.start_simulated_thread(program)
 
     async def _run(self, program: Callable[[], Awaitable[Any]]) -> None:
         async def unless_dead() -> None:  # the machine may have gone down and started again before this turn

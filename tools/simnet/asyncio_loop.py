@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import traceback
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import Context, copy_context
@@ -16,11 +16,12 @@ from weakref import WeakKeyDictionary
 
 import sniffio
 import trio
+from outcome import acapture
 
 from shardkv.tools.simnet import asyncio_internals as internals
 from shardkv.tools.simnet.asyncio_selector import Selector
 from shardkv.tools.simnet.asyncio_standins import OWN_LOOP, seeded_hash
-from shardkv.tools.simnet.asyncio_threads import Pool
+from shardkv.tools.simnet.asyncio_threads import Pool, settle
 from shardkv.tools.simnet.current import HOST, playing, refuse
 from shardkv.tools.simnet.own_code import own_line
 from shardkv.tools.simnet.standins import NO_PROCESSES
@@ -143,6 +144,22 @@ class Loop(internals.SteppedLoop):
         """Start a Trio task that stands for a thread of this process. shardkv's client looks for this method."""
         if self.host._process is not None and self.host._process.loop is self:
             Context().run(self.host._in_context, self._threads.start_soon, work, *args)
+
+    async def run_on_trio(self, work: Callable[[], Awaitable[Any]], /) -> Any:
+        """In a task of this loop: await a function of Trio in such a thread."""
+
+        async def thread() -> None:
+            with scope:
+                result = await acapture(work)
+                await trio.lowlevel.checkpoint()
+                settle(future, result)
+
+        future, scope = self.create_future(), trio.CancelScope()
+        self.start_simulated_thread(thread)
+        try:
+            return await future
+        finally:
+            scope.cancel()
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """What asyncio only logs is also in the world's report."""

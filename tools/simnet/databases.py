@@ -69,7 +69,8 @@ def _opened(host: Host, database: Any, close: Any) -> None:
 # --- SQLite --------------------------------------------------------------------------------------------------------------
 
 
-def _pragma(connection: Any, text: str) -> list[Any]:
+def pragma(connection: Any, text: str) -> list[Any]:
+    """The rows of a PRAGMA. It is no crash point."""
     cursor = sqlite3.Cursor(connection)
     cursor.row_factory = None
     rows: list[Any] = real_execute(cursor, f"PRAGMA {text}").fetchall()
@@ -87,8 +88,8 @@ def _last_look(host: Host, connection: Any) -> None:
         connection.set_authorizer(None)
         connection.set_progress_handler(None, 0)
         connection.text_factory = bytes
-        _pragma(connection, "busy_timeout = 0")
-        databases = [database for database in _pragma(connection, "database_list") if database[2]]
+        pragma(connection, "busy_timeout = 0")
+        databases = [database for database in pragma(connection, "database_list") if database[2]]
         for number, _, file in databases:
             if number:
                 _keeps(host, *_sqlite_files(file), writes=bool(connection.total_changes) or _is_inside(host, file))
@@ -104,9 +105,9 @@ def _is_inside(host: Host, file: str) -> bool:
 def _unsafe_setting(connection: Any, database: str) -> str:
     """With which a real crash may lose commits, or damage the file. Empty if there is none."""
     quoted = '"' + database.replace('"', '""') + '"'
-    if (level := _pragma(connection, f"{quoted}.synchronous")[0][0]) == 0:
+    if (level := pragma(connection, f"{quoted}.synchronous")[0][0]) == 0:
         return "synchronous = OFF"
-    if (journal := _pragma(connection, f"{quoted}.journal_mode")[0][0]) in ("off", "memory"):
+    if (journal := pragma(connection, f"{quoted}.journal_mode")[0][0]) in ("off", "memory"):
         return f"journal_mode = {journal.upper()}"
     return "synchronous = NORMAL in WAL mode" if (level, journal) == (1, "wal") else ""
 
@@ -204,7 +205,7 @@ def _connect(host: Host, call: Any, *args: Any, **options: Any) -> Any:
     else:
         options["factory"] = _watched(options.get("factory", sqlite3.Connection))
     connection = call(*args, **options)
-    if file := _pragma(connection, "database_list")[0][2]:
+    if file := pragma(connection, "database_list")[0][2]:
         looks_at(host, file)  # its name may have been a URI
         name = os.fsdecode(args[0] if args else options["database"])
         _keeps(host, *_sqlite_files(file), writes="mode=ro" not in name and "immutable=1" not in name)

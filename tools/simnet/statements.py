@@ -6,13 +6,14 @@ The methods are replaced in their classes while a world runs. So it does not mat
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
-from shardkv.tools.simnet.current import host_or_none, playing
-from shardkv.tools.simnet.databases import lmdb, real_execute, sqlite3
+from shardkv.tools.simnet.current import for_real, host_or_none, playing, refuse
+from shardkv.tools.simnet.databases import lmdb, pragma, real_execute, sqlite3
 from shardkv.tools.simnet.redirects import set_in_class
 
 if TYPE_CHECKING:
@@ -110,6 +111,28 @@ def _progress(host: Host, owner: Any) -> int | None:
     return None if connection.in_transaction else int(connection.total_changes)
 
 
+@contextmanager
+def _no_waiting(owner: Any) -> Iterator[None]:
+    """While a simulated thread waits for a lock, its holder cannot run. That timeout would be our fault. The same error
+    without a wait is the program's: SQLite has avoided a deadlock."""
+    __tracebackhide__ = True
+    began = _real_time()
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        if getattr(error, "sqlite_errorname", "") == "SQLITE_BUSY":
+            connection = owner.connection if isinstance(owner, sqlite3.Cursor) else owner
+            if 0 < pragma(connection, "busy_timeout")[0][0] <= 1000 * (_real_time() - began):
+                instead = "run each transaction in one function, or hold an asyncio.Lock around it"
+                raise refuse("a thread that waits for a lock of SQLite", instead) from error
+        raise
+
+
+def _real_time() -> float:
+    with for_real():
+        return time.monotonic()
+
+
 def _stand_in(database: str, cls: type, name: str) -> Method:
     real, call = vars(cls)[name], "commit" if name == "__exit__" else name
     in_parts: dict[str, Method] = {"executemany": _by_row, "executescript": _by_statement}
@@ -125,7 +148,8 @@ def _stand_in(database: str, cls: type, name: str) -> Method:
         if not host._in_thread or not host._disk.has_databases:
             return with_points(host, *args, **options)
         before = _progress(host, args[0])
-        result = with_points(host, *args, **options)
+        with _no_waiting(args[0]) if host._on_asyncio and database == "SQLite" else nullcontext():
+            result = with_points(host, *args, **options)
         after = _progress(host, args[0])
         if after != before if after is not None else call == "commit":  # with `autocommit=False` the next one has begun
             host._asleep_s += host._moments.sync_s()

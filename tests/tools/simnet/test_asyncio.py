@@ -420,6 +420,12 @@ def test_on_a_trio_host_commits_in_threads_take_time_and_reads_take_none(isolati
 # --- refusals ------------------------------------------------------------------------------------------------------------
 
 
+def wait_for_sqlite():
+    with closing(sqlite3.connect("db")) as one, closing(sqlite3.connect("db", timeout=0.01)) as other:
+        one.execute("BEGIN IMMEDIATE")
+        other.execute("BEGIN IMMEDIATE")
+
+
 async def in_a_process_pool():
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
         await asyncio.get_running_loop().run_in_executor(pool, int)
@@ -435,6 +441,7 @@ async def in_a_process_pool():
         (lambda: asyncio.get_event_loop().run_forever(), "running or stopping"),
         (lambda: asyncio.create_subprocess_exec("true"), "a subprocess"),
         (lambda: asyncio.create_subprocess_shell("true"), "a subprocess"),
+        (lambda: asyncio.to_thread(wait_for_sqlite), "a thread that waits for a lock of SQLite"),
         (in_a_process_pool, "a ProcessPoolExecutor"),
         (lambda: asyncio.start_unix_server(print, "socket"), "a Unix socket"),
         (lambda: time.sleep(1), "time.sleep.* use asyncio.sleep"),

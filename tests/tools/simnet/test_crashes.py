@@ -494,3 +494,15 @@ def test_constants_and_what_belongs_to_the_test_are_not_named(monkeypatch) -> No
         host.crash()
 
     play(main, strict=True)
+
+
+async def test_a_commit_of_lmdb_in_a_thread_takes_time_and_a_read_takes_none(world) -> None:
+    def use(write):
+        with lmdb.open("db") as environment, environment.begin(write=write) as txn:
+            txn.put(b"k", b"v") if write else txn.get(b"k")
+
+    host = world.host("app")
+    await host.run(trio.to_thread.run_sync, use, False)
+    assert world.now() == 0
+    await host.run(trio.to_thread.run_sync, use, True)
+    assert world.now() > 0

@@ -1,5 +1,4 @@
-"""docs/testing/simulated-network.md and simulated-disks.md: a reader's files and commands in their order, and what they
-say."""
+"""The tutorials on simulated hosts: a reader's files and commands in their order, and what they say."""
 
 from __future__ import annotations
 
@@ -11,14 +10,15 @@ import pytest
 from tests.support.inner_pytest import run_pytest
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGE = "".join((DOCS / f"testing/simulated-{name}.md").read_text(encoding="utf-8") for name in ("network", "disks"))
 STEP = re.compile(r"^Save it as `(\S+)`:\n\n```python\n(.*?)^```$|^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 
 
 @pytest.mark.slow
-def test_the_page_is_true(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("names", "count"), [("simulated-network simulated-disks", 11), ("testing-asyncio", 2)])
+def test_the_page_is_true(tmp_path: Path, names: str, count: int) -> None:
+    page = "".join((DOCS / f"testing/{name}.md").read_text(encoding="utf-8") for name in names.split())
     commands, said = 0, ""
-    for file, program, kind, block in STEP.findall(PAGE):
+    for file, program, kind, block in STEP.findall(page):
         if file:
             (tmp_path / file).write_text(program)
         assert kind != "python", f"nobody runs this: {block}"
@@ -29,4 +29,4 @@ def test_the_page_is_true(tmp_path: Path) -> None:
             commands, said = commands + 1, done.stdout
         if kind == "text":  # the end of a failure; the page leaves out the first packets
             assert set(block.splitlines()) <= set(said.splitlines()), said
-    assert commands == 11
+    assert commands == count
