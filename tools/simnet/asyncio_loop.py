@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf, nextafter
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVarTuple
 from weakref import WeakKeyDictionary
 
 import sniffio
@@ -29,6 +29,8 @@ from shardkv.tools.simnet.tasks import hidden
 
 if TYPE_CHECKING:
     from shardkv.tools.simnet.host import Host
+
+Args = TypeVarTuple("Args")
 
 THREADS = 32
 """The size of the default pool. Python's depends on the number of CPUs, and a seed must not."""
@@ -97,7 +99,7 @@ class Loop(internals.SteppedLoop):
         """The host's clock, whoever asks."""
         return self.host._monotonic_s()
 
-    def add_signal_handler(self, sig: Any, callback: Any, *args: Any) -> None:
+    def add_signal_handler(self, sig: Any, callback: Any, *args: *Args) -> None:
         """A simulated host gets no signals."""
 
     def remove_signal_handler(self, sig: Any) -> bool:
@@ -112,7 +114,7 @@ class Loop(internals.SteppedLoop):
         """Its hash comes from the seed, unless the program has a task factory."""
         return super().create_task(coro, **options) if self.get_task_factory() else Task(coro, loop=self, **options)
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
+    def call_later(self, delay: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
         """Timers with equal delays keep their order, as they do where the clock advances between two calls."""
         if self._ties[0] != self.time():
             self._ties = self.time(), {}
@@ -120,7 +122,7 @@ class Loop(internals.SteppedLoop):
         latest[delay] = nextafter(latest[delay], inf) if delay in latest else now + delay
         return self.call_at(latest[delay], callback, *args, context=context)
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
+    def call_at(self, when: float, callback: Any, *args: *Args, context: Any = None) -> asyncio.TimerHandle:
         """The test may call it while the loop sleeps."""
         self._wake()
         return super().call_at(when, callback, *args, context=context)
@@ -129,7 +131,7 @@ class Loop(internals.SteppedLoop):
         """Only its size and its initializer are used."""
         self._executor = executor
 
-    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+    def run_in_executor(self, executor: Any, func: Any, *args: *Args) -> asyncio.Future[Any]:
         """Run the function in a simulated thread."""
         __tracebackhide__ = True
         if not isinstance(executor := executor or self._executor, ThreadPoolExecutor):

@@ -77,6 +77,16 @@ class Process:
         task.result()  # another program may have cancelled it before its first step
         return results.pop().unwrap()
 
+    async def run_or_fail(self, program: Callable[[], Awaitable[object]]) -> None:
+        """Its exception ends the world at once. A nursery would first wait for the loop's other tasks, which may never end."""
+        __tracebackhide__ = True
+        try:
+            await self.run(program)
+        except (trio.Cancelled, HostDown):
+            raise
+        except BaseException as error:  # noqa: BLE001  # tidy: the test gets it
+            self._host._world._fail(error)
+
     async def _iterate(self) -> None:
         loop, spins = self.loop, 0
         while True:

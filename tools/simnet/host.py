@@ -192,8 +192,8 @@ class Host:
     def _on_asyncio(self) -> bool:
         return self._new_process is not None
 
-    def _on_backend(self, program: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
-        return program if self._process is None else partial(self._process.run, program)
+    def _on_backend(self, program: AsyncFn) -> AsyncFn:
+        return program if self._process is None else partial(self._process.run_or_fail, program)
 
     def _watch(self, program: partial[Any]) -> None:
         if self._disk is not None:
@@ -216,7 +216,8 @@ class Host:
             nonlocal result
             try:
                 with scope:
-                    result = await acapture(self._on_backend(partial(_called, program, *args)))
+                    call = _called if self._process is None else partial(self._process.run, _called)
+                    result = await acapture(call, program, *args)
                 if self._moments.busy_until_s > self._world.now():  # its last sync takes time, too
                     await trio.lowlevel.cancel_shielded_checkpoint()
             finally:

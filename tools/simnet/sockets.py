@@ -89,7 +89,7 @@ class Socket(RealSocket):
         self._fd = next(_fds)
         self._copies = {self._fd}
         """The open descriptors of this socket. `dup` adds one."""
-        self._is_detached = False
+        self._is_detached: bool = False
         self.host._world._sockets[self._fd] = self
 
     def _take_over(self, other: Socket, fd: int) -> Socket:

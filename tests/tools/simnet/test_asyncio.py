@@ -198,7 +198,7 @@ async def test_a_crashed_host_runs_no_more(world, caplog):
                     await asyncio.sleep(0.1)
         finally:
             logging.error("dead")
-            with suppress(BaseException):
+            with suppress(BaseException):  # tidy: as a careless program does
                 await asyncio.create_task(asyncio.to_thread(ticks.append, "late"))
             Path("finally").touch()
 
@@ -267,9 +267,14 @@ async def test_run_raises_what_the_program_raises_and_cancels_it(world):
         await host.run(host.kill)
 
 
-def test_an_exception_of_a_program_ends_the_world():
+def test_an_exception_of_a_program_ends_the_world_even_if_another_one_ignores_that():
+    async def stubborn():
+        while True:
+            with suppress(asyncio.CancelledError):
+                await forever()
+
     world = World()
-    world.host("app", asyncio.to_thread, int, "x", backend="asyncio")
+    world.host("app", stubborn, backend="asyncio").add(asyncio.to_thread, int, "x")
     with pytest.raises(ValueError, match="invalid literal"):
         world.run(trio.sleep, 1)
 
@@ -293,7 +298,7 @@ def test_a_task_that_outlives_its_host_is_an_error():
     async def program():
         host.kill()
         for _ in range(1001):
-            with suppress(BaseException):
+            with suppress(BaseException):  # tidy: as a careless program does
                 await forever()
 
     world = World()
@@ -382,7 +387,9 @@ def test_threads_take_time_side_by_side_and_go_on_after_a_timeout():
         assert 0 < time.monotonic() < 0.01
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(asyncio.to_thread((done := []).append, 1), 1e-6)
-        await asyncio.gather(asyncio.to_thread(time.sleep, 10), anyio.to_thread.run_sync(time.sleep, 10))
+        await asyncio.gather(
+            asyncio.to_thread(time.sleep, 10), anyio.to_thread.run_sync(time.sleep, 10)
+        )  # tidy: virtual
         return done, round(time.monotonic())
 
     assert run(main) == ([1], 10)
@@ -444,7 +451,7 @@ async def in_a_process_pool():
         (lambda: asyncio.to_thread(wait_for_sqlite), "a thread that waits for a lock of SQLite"),
         (in_a_process_pool, "a ProcessPoolExecutor"),
         (lambda: asyncio.start_unix_server(print, "socket"), "a Unix socket"),
-        (lambda: time.sleep(1), "time.sleep.* use asyncio.sleep"),
+        (lambda: time.sleep(1), "time.sleep.* use asyncio.sleep"),  # tidy: virtual
         (lambda: anyio.to_thread.run_sync(anyio.from_thread.run_sync, int), "a thread that waits for the event loop"),
     ],
 )
