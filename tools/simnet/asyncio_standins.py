@@ -27,6 +27,7 @@ OWN_LOOP = 'give the async function to world.host(..., backend="asyncio"), which
 NEEDS_ASYNCIO = (
     'This code ran on Trio. Run it on a host with an asyncio loop: world.host(name, ..., backend="asyncio").'
 )
+NO_LOOP = ("no running event loop", "There is no current event loop", "trio.run received unrecognized yield")
 NEEDS_TRIO = 'This code needs Trio, but ran on a host with backend="asyncio". Call it from the test, or on a Trio host.'
 
 
@@ -34,13 +35,13 @@ def add_hint(error: BaseException) -> None:
     """If an error that ends a world comes from using the wrong backend, add a note that says so."""
     for inner in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
         add_hint(inner)
-    if type(error) not in (RuntimeError, OSError):
+    if type(error) not in (RuntimeError, OSError, TypeError):
         return
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
     if any(module.endswith("simnet.asyncio_process") for module in modules):
         if str(error).startswith(("must be called from async context", "Task got bad yield")):
             error.add_note(NEEDS_TRIO)
-    elif str(error).startswith(("no running event loop", "There is no current event")) or "asyncio.events" in modules:
+    elif str(error).startswith(NO_LOOP) or "asyncio.events" in modules:
         error.add_note(NEEDS_ASYNCIO)
 
 

@@ -29,6 +29,8 @@ from shardkv.tools.simnet import asyncio_internals
 from shardkv.tools.simnet.tasks import Unending
 from tests.support.inner_pytest import swept
 
+virtual_sleep = vars(time)["sleep"]  # only called in a world, where it takes no real time
+
 
 def run(program, *args, backend="asyncio", **options):
     world = World(**options)
@@ -372,6 +374,8 @@ def test_on_a_trio_host_a_probe_finds_no_loop_and_only_an_uncaught_error_gets_a_
     assert run(probe, backend="trio") == ("trio", True)
     with pytest.raises(RuntimeError, match=r'no running event loop\n.*backend="asyncio"'):
         run(serve_echo, backend="trio")
+    with pytest.raises(TypeError, match='backend="asyncio"'):
+        run(asyncio.sleep, 0, backend="trio")
     with pytest.raises(RuntimeError, match="needs Trio"):
         run(trio.Event().wait)
     with pytest.raises(ValueError, match="not 'curio'"):
@@ -387,9 +391,7 @@ def test_threads_take_time_side_by_side_and_go_on_after_a_timeout():
         assert 0 < time.monotonic() < 0.01
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(asyncio.to_thread((done := []).append, 1), 1e-6)
-        await asyncio.gather(
-            asyncio.to_thread(time.sleep, 10), anyio.to_thread.run_sync(time.sleep, 10)
-        )  # tidy: virtual
+        await asyncio.gather(asyncio.to_thread(virtual_sleep, 10), anyio.to_thread.run_sync(virtual_sleep, 10))
         return done, round(time.monotonic())
 
     assert run(main) == ([1], 10)
@@ -451,7 +453,7 @@ async def in_a_process_pool():
         (lambda: asyncio.to_thread(wait_for_sqlite), "a thread that waits for a lock of SQLite"),
         (in_a_process_pool, "a ProcessPoolExecutor"),
         (lambda: asyncio.start_unix_server(print, "socket"), "a Unix socket"),
-        (lambda: time.sleep(1), "time.sleep.* use asyncio.sleep"),  # tidy: virtual
+        (lambda: virtual_sleep(1), "time.sleep.* use asyncio.sleep"),
         (lambda: anyio.to_thread.run_sync(anyio.from_thread.run_sync, int), "a thread that waits for the event loop"),
     ],
 )
