@@ -78,7 +78,7 @@ class Process:
         return results.pop().unwrap()
 
     async def run_or_fail(self, program: Callable[[], Awaitable[object]]) -> None:
-        """Its exception ends the world at once. A nursery would first wait for the loop's other tasks, which may never end."""
+        """Its exception ends the world at once. A nursery would wait for the loop's other tasks, which may never end."""
         __tracebackhide__ = True
         try:
             await self.run(program)
