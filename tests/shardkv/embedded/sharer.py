@@ -24,7 +24,7 @@ TTL_S = 0.5
 class Sharer:
     def __init__(self, place: Path, name: int) -> None:
         self.kv = shardkv.open_sync(place / "store", shared=True, deadline_s=0.3)
-        self.name, self.numbers = name, itertools.count()
+        self.place, self.name, self.numbers = place, name, itertools.count()
         self.log = os.open(place / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
     def note(self, **fields) -> None:
@@ -51,10 +51,13 @@ class Sharer:
         with self.kv.lock("job", ttl=TTL_S, deadline_s=2) as lock:
             token, held = lock.token, lock.held
             self.note(token=token, sure_at=time.monotonic(), is_sure=not lock.lost)
+            with suppress(FileNotFoundError):
+                (self.place / "stop").unlink()  # only one holder gets this request
+                signal.raise_signal(signal.SIGSTOP)
             for _ in range(3):
-                self.use_a_key(rng)
-                accepted = bool(self.kv.txn(txn.append("tokens", b"%d " % token), when=[held]))
+                accepted = bool(self.kv.txn(txn.append("tokens", b"%d " % token), when=[held], deadline_s=None))
                 self.note(token=token, accepted=accepted, sure_at=time.monotonic(), is_sure=not lock.lost)
+                self.use_a_key(rng)
 
     def repeat(self, work, rng: Random, parent: int) -> None:
         try:
@@ -72,6 +75,12 @@ def run(place: Path, name: int) -> None:
     sharer = Sharer(place, name)
     threading.Thread(target=sharer.repeat, args=(sharer.use_the_lock, Random(name), os.getppid())).start()
     sharer.repeat(sharer.use_a_key, Random(name), os.getppid())
+
+
+def _resume(pid: int, after_s: float) -> None:
+    end = time.monotonic() + after_s
+    until(lambda: time.monotonic() > end)
+    os.kill(pid, signal.SIGCONT)
 
 
 def inject_faults(place: Path, seed: int, count: int) -> None:
@@ -99,6 +108,13 @@ def inject_faults(place: Path, seed: int, count: int) -> None:
         calls, turns = progress(b'"ok"'), progress(b'"accepted": true')
         until(lambda: all(map(lt, calls, progress(b'"ok"'))) and progress(b'"accepted": true') != turns)
 
+    def stop_a_holder() -> None:
+        refused = progress(b'"accepted": false')
+        (place / "stop").touch()
+        until(lambda: not (place / "stop").exists())
+        _resume(os.waitpid(-1, os.WUNTRACED)[0], 1.5 * TTL_S)
+        until(lambda: progress(b'"accepted": false') != refused)
+
     (place / "step").symlink_to("0")
     running = [start() for _ in range(4)]
     try:
@@ -110,11 +126,11 @@ def inject_faults(place: Path, seed: int, count: int) -> None:
             if number % 3:
                 kill(running.pop(victim)[0])
                 running.append(start())
-            else:
+            elif number % 9:
                 os.kill(running[victim][0], signal.SIGSTOP)
-                end = time.monotonic() + rng.choice([0.1, 1.5]) * TTL_S  # before or after its lock expires
-                until(lambda end=end: time.monotonic() > end)
-                os.kill(running[victim][0], signal.SIGCONT)
+                _resume(running[victim][0], rng.uniform(0, 1.2) * TTL_S)
+            else:
+                stop_a_holder()
         wait_for_progress()
     finally:
         for pid, _ in running:

@@ -38,6 +38,7 @@ def test_the_history_is_linearizable_and_locks_exclude(tmp_path, seed, faults):
         checked = CliRunner().invoke(cli, words)
         assert checked.exit_code == 0, checked.output
 
+    assert any(note.get("accepted") is False for note in notes), "no write with a lost lock was tried"
     assert written == sorted(written), "a write with a lost lock was accepted"
     assert Counter(note["token"] for note in notes if note.get("accepted")) <= Counter(written)
     sure = sorted((note for note in notes if note.get("is_sure")), key=lambda note: note["sure_at"])
