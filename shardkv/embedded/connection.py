@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from copy import copy
 from math import inf
 from pathlib import Path
+from queue import Empty
 from types import TracebackType
 from typing import Any, Literal, Self
 
@@ -20,6 +21,8 @@ from shardkv.client.runtime import InProcess
 from shardkv.codes import Code, error
 from shardkv.embedded.server import Call, FolderServer, blocked_text
 from shardkv.errors import Maybe, Refused, Unavailable
+from shardkv.peer.handoffs import Handoff
+from shardkv.peer.kvsrv_shared import SharedKvServer
 from shardkv.protocol import KeyCommand, Method
 from shardkv.raftlog.net.base import DEFAULT_CALL_TIMEOUT_S, contained
 from shardkv.replies import Reply, Versioned, decode_reply
@@ -160,14 +163,45 @@ class Connection(InProcess):
         return self._store.look(key)
 
     def write(self, command: KeyCommand, deadline_s: float | None) -> Reply | None:
-        """See `DirectKvServer.write`. It waits for the disk, also beyond the deadline. Raises `Maybe`."""
+        """See `DirectKvServer.write`. An exclusive store waits for the disk even beyond the deadline. Raises `Maybe` or
+        `Unavailable`."""
         if self._is_closed or (deadline_s is not None and not deadline_s > 0):
             return None
         try:
-            reply = self._store.write(command)
+            reply = self._hand_off(command, deadline_s) if self._shared else self._store.write(command)
         except StoreError as failure:
             raise Maybe(f"{failure}; open the folder again") from failure
         if reply is None:
             return None
         self.requests_sent += 1
         return decode_reply(reply, 1)
+
+    def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
+        assert isinstance(self._store, SharedKvServer)
+        if self._store._engine._over or self._process != os.getpid():
+            return None
+        handoff = Handoff(command)
+        try:
+            if not self._store.hand_off(handoff):
+                return None
+            outcome = self._outcome_of(handoff, inf if deadline_s is None else time.monotonic() + deadline_s)
+        finally:
+            is_withdrawn = handoff.claim()
+        if isinstance(outcome, Exception):
+            raise Maybe(f"{outcome}; open the folder again") from outcome
+        if outcome is not None:
+            return outcome
+        loop.end_a_daemon()
+        if self._is_closed or self._server.over:
+            raise Maybe(self._server.over or _CLOSED)
+        why = blocked_text(self._server.folder) if self._store.waited_s() else "the disk is slow"
+        raise (Unavailable if is_withdrawn else Maybe)(f"no answer in {deadline_s} s: {why}")
+
+    def _outcome_of(self, handoff: Handoff, deadline: float) -> list[Any] | Exception | None:
+        """None at the deadline, or when the client or its server has ended."""
+        while True:
+            try:
+                return handoff.outcome.get(timeout=max(0, min(deadline - time.monotonic(), ASK_S)))
+            except Empty:
+                if time.monotonic() >= deadline or self._is_closed or self._server.over:
+                    return None

@@ -40,7 +40,9 @@ _new = tuple.__new__  # `Versioned(...)` is a call of Python code
 _Changes = list[tuple[int, bytes]]
 
 
-class _Writer(ThreadWriter):
+class EmbeddedWriter(ThreadWriter):
+    """A writer whose engine other threads write, too."""
+
     def _report(self) -> None:
         """Another thread may have fenced the engine. That error would end the event loop, which is not this store's own."""
         try:
@@ -76,6 +78,8 @@ class Common:
 class DirectKvServer(KvServer):
     """A `KvServer` with its own writer. Any thread may `look`, and any but that of the event loop may `write`."""
 
+    _writer_kind = EmbeddedWriter
+
     def __init__(
         self,
         machine: KvMachine,
@@ -90,7 +94,7 @@ class DirectKvServer(KvServer):
         self._requests = requests
         self._soon = soon_here()
         self._is_told = self._alarm_is_stale = False
-        self._thread_writer = _Writer(common.writable, on_fatal, name="shardkv folder")
+        self._thread_writer = self._writer_kind(common.writable, on_fatal, name="shardkv folder")
         try:
             super().__init__(machine, self._thread_writer, common.wall_ms, level, common.now)
         except StoreError:

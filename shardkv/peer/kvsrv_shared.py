@@ -22,12 +22,15 @@ from typing import Any, TypeVar
 import trio
 
 from shardkv.limits import MAX_KEY_BYTES
+from shardkv.machine import reasons, versioned
 from shardkv.machine.watches import RECENT_KEYS, RecentKeys
-from shardkv.peer.kvsrv import Item
+from shardkv.peer.handoffs import Handoff, HandoffWriter
+from shardkv.peer.kvsrv import WRITE, Item
 from shardkv.peer.kvsrv_direct import Common, DirectKvServer
-from shardkv.protocol import KeyCommand
-from shardkv.raftlog.group_clock import GroupClock
+from shardkv.protocol import KeyCommand, Transact
+from shardkv.raftlog.group_clock import WITH_A_COMMIT, GroupClock
 from shardkv.raftlog.machine import Alarm, AppliedAt, NotLeader, Unknown
+from shardkv.raftlog.storage import write_clock
 from shardkv.store.engine import CorruptRecord, ReadTxn, StoreError, WriteTxn
 from shardkv.store.multi_process import MultiProcessEngine
 from shardkv.store.records import OVERHEAD_BYTES, open_record, seal, u16, u64
@@ -144,6 +147,8 @@ class SharedKvServer(DirectKvServer):
     """All its writes go through the writer thread, so a caller never waits for the write lock itself."""
 
     _common: SharedCommon
+    _thread_writer: HandoffWriter
+    _writer_kind = HandoffWriter
 
     def __init__(self, *args: Any) -> None:
         """See `DirectKvServer`."""
@@ -151,9 +156,49 @@ class SharedKvServer(DirectKvServer):
         """A request reads before it begins to wait."""
         self._has_left = False
         super().__init__(*args)
+        self._thread_writer.commit_handoffs = self._commit_handoffs
 
     def write(self, command: KeyCommand) -> None:
-        """The caller must send a request."""
+        """The caller must use `hand_off`, or send a request."""
+
+    def hand_off(self, handoff: Handoff) -> bool:
+        """On any thread: queue a write. False if the caller must send a request, as after `DirectKvServer.write`."""
+        command = handoff.command
+        if type(command) is Transact and (self.machine._debt.has_backlog or not self._takes(command)):
+            return False
+        if self._queue or self._committing or self._closed or self.no_space:
+            return False
+        self._thread_writer.inbox.put(handoff)
+        return True
+
+    def _commit_handoffs(self, waiting: list[Handoff]) -> None:
+        claimed: list[Handoff] = []
+        try:
+            with self._engine.write() as txn:
+                claimed = [one for one in waiting if not self._has_left and one.claim()]
+                if not claimed:
+                    return
+                WRITE.begin.reach()
+                record = self.machine.record(txn, 0)
+                self._common.catch_up(record.changes)
+                contents = versioned.Contents(0, record, self._common.recent[0])
+                now_ms = self._common.clock.advance() + record.ahead_ms
+                replies = [versioned.APPLY[type(one.command)](txn, contents, one.command, now_ms) for one in claimed]
+                self.machine.put_record(txn, 0, contents.record())
+                write_clock(txn, self._clock.to_store(WITH_A_COMMIT))
+                self._common.publish(record.changes)
+                keys = contents.recent.newest(contents.changes - record.changes)
+                WRITE.commit.reach()
+            WRITE.done.reach()
+            self._announce(list(enumerate(keys, contents.changes - len(keys) + 1)), contents)
+        except Exception as failure:  # noqa: BLE001  # tidy: whatever stops a commit is fatal to the store
+            self._engine.fence()
+            self._soon(self._on_fatal, failure)
+            for one in claimed:
+                one.outcome.put(failure)
+        else:
+            for one, reply in zip(claimed, replies, strict=True):
+                one.outcome.put(reasons.in_words(reply))
 
     def _apply(self, txn: WriteTxn, batch: list[Item], at: AppliedAt) -> tuple[list[bytes], Alarm | None]:
         if self._has_left:  # its callers may have made later writes through another client

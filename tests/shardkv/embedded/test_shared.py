@@ -137,8 +137,9 @@ def test_a_stopped_writer_blocks_no_read_and_no_deadline_and_its_death_blocks_no
     watch = kv.watch(prefix="k")
     next(watch)
     other.stop_in_a_commit("k never")
-    with pytest.raises(shardkv.Maybe):
-        kv.put("k late", b"", deadline_s=0.05)
+    with pytest.raises(shardkv.Unavailable, match="no answer in"):
+        kv.put("k withdrawn", b"", deadline_s=0.05)
+    until(lambda: isinstance(kv.put_many({"k late": b""}, deadline_s=0.05)["k late"], shardkv.Maybe))
     until(lambda: f"locked by process {other.pid}" in caplog.text)
     assert store_of(kv).busy_since is None, "this is no hanging disk"
     assert [row.key for row in kv.scan()] == [b"k"] and kv.get("k").version == 1
@@ -149,9 +150,13 @@ def test_a_stopped_writer_blocks_no_read_and_no_deadline_and_its_death_blocks_no
 def test_a_stopped_writer_blocks_neither_a_close_nor_the_deadline_of_an_opening(kv, other, folder):
     kv.add("n")
     other.stop_in_a_commit("k")
-    with pytest.raises(shardkv.Maybe):
-        kv.add("n", deadline_s=0.05)
-    kv.close()
+    with ThreadPoolExecutor(2) as pool:
+        handed_off = pool.submit(kv.add, "n", deadline_s=None)
+        until(store_of(kv).waited_s)
+        requested = pool.submit(kv.put_many, {"n": b"100"}, check=True, deadline_s=None)
+        until(lambda: store_of(kv)._committing)
+        kv.close()
+        assert all(isinstance(write.exception(), shardkv.Maybe) for write in (handed_off, requested))
     with shardkv.open_sync(folder, shared=True, deadline_s=0.05) as impatient:
         with pytest.raises(shardkv.Unavailable, match=f"locked by process {other.pid}"):
             impatient.get("n")

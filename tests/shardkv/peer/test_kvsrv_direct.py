@@ -32,13 +32,16 @@ from tests.support.waiting import until
 
 
 @pytest.fixture
-def kv(tmp_path: Path) -> Iterator[shardkv.SyncClient]:
-    with shardkv.open_sync(tmp_path) as opened:
+def kv(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[shardkv.SyncClient]:
+    with shardkv.open_sync(tmp_path, shared=getattr(request, "param", False)) as opened:
         opened.put("first", b"")
         try:
             yield opened
         finally:
             disarm_all()
+
+
+also_shared = pytest.mark.parametrize("kv", [False, True], ids=["exclusive", "shared"], indirect=True)
 
 
 def server_of(kv: shardkv.SyncClient) -> Any:
@@ -124,6 +127,7 @@ def test_both_ways_store_the_same_bytes(tmp_path: Path) -> None:
     assert found[0] == found[1]
 
 
+@also_shared
 def test_a_transaction_that_a_server_would_refuse_is_refused(kv: shardkv.SyncClient) -> None:
     with pytest.raises(shardkv.Refused, match="at most 512"):
         kv.txn(*(txn.get(str(number)) for number in range(513)))
@@ -150,6 +154,7 @@ def test_while_the_disk_hangs_reads_see_the_last_commit_and_writers_wait_for_one
     assert len(threads) == 3
 
 
+@also_shared
 def test_threads_lose_no_write_and_a_watch_misses_none(kv: shardkv.SyncClient) -> None:
     changes = kv.watch(prefix="k")
     kv.put("k", b"")
@@ -165,6 +170,7 @@ def test_threads_lose_no_write_and_a_watch_misses_none(kv: shardkv.SyncClient) -
     assert len({change.key for change in told}) == 75 and not any(change.reset for change in told)
 
 
+@also_shared
 def test_a_full_disk_takes_only_deletes(kv: shardkv.SyncClient) -> None:
     server_of(kv)._store.no_space = True
     with pytest.raises(shardkv.Unavailable, match="short of disk space"):
@@ -196,6 +202,7 @@ def test_the_file_grows_while_other_threads_read(kv: shardkv.SyncClient, tmp_pat
 
 
 @pytest.mark.parametrize(("point", "value"), [("begin", b""), ("commit", b""), ("done", b"new")])
+@also_shared
 def test_after_a_failed_commit_all_is_refused(kv: shardkv.SyncClient, tmp_path: Path, point: str, value: bytes) -> None:
     arm(f"write.{point}=error*1")
     with pytest.raises(shardkv.Maybe, match=f"failpoint write.{point}; open the folder again"):
@@ -293,6 +300,7 @@ def test_ctrl_c_at_any_point_harms_no_other_write_and_no_watch(kv: shardkv.SyncC
 
 
 @pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.slow)])
+@also_shared
 def test_a_handler_at_any_point_may_write_and_wait_for_other_writers(kv: shardkv.SyncClient, stride: int) -> None:
     counts = []
     with ThreadPoolExecutor(1) as pool:
