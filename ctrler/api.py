@@ -362,7 +362,7 @@ def _status_of(reply: Reply) -> dict[str, Any]:
 class ControllerClient:
     """Calls the controllers, whichever of them leads.
 
-    Every call has a deadline in seconds; None means for ever. At the deadline it raises `Unavailable`. A change
+    Every call has a deadline in seconds; None means forever. At the deadline it raises `Unavailable`. A change
     raises `Maybe` instead: it may still be carried out. Send it again with the same `request`, or use `request_state`
     or `cancel`, which may raise `Maybe`, too.
     """
@@ -570,7 +570,7 @@ async def overview(client: ControllerClient, deadline_s: float | None = DEADLINE
 
 
 async def retire(client: ControllerClient, gids: Sequence[int], arrived: Sequence[tuple[int, int]]) -> None:
-    """Give up groups for ever (`shardkv.ctrler.recovery`). Raises `Refused` and `Unavailable`, and may be repeated."""
+    """Give up groups forever (`shardkv.ctrler.recovery`). Raises `Refused` and `Unavailable`, and may be repeated."""
     await client._call(Control.RETIRE, [list(gids), [list(move) for move in arrived]], 0, DEADLINE_S)
 
 

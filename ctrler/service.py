@@ -624,7 +624,7 @@ class ControllerService:
 def _grant(granted: Grant, grants: dict[str, Grant]) -> None:
     known = grants.get(granted.name)
     if known is not None and known.verifier != granted.verifier:  # else the same request came twice
-        raise Refused(f"there is a token {granted.name!r:.80} already; withdraw it first, or choose another name")
+        raise Refused(f"there is a token {granted.name!r:.80} already; revoke it first, or choose another name")
     grants[granted.name] = granted
 
 

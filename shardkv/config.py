@@ -54,7 +54,7 @@ _KEYS = ("Num", "Shards", "Groups")
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of a key. If the key has a part in braces, only that part counts: `{ann}/cart` and `{ann}/orders` are
+    """The slot of a key. If the key has a hash tag, only the tag counts: `{ann}/cart` and `{ann}/orders` are
     in the same slot."""
     begin = key.find(b"{")
     if begin >= 0 and (end := key.find(b"}", begin + 2)) > 0:

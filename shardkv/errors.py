@@ -60,7 +60,7 @@ class NotANumber(Refused):
 
 
 class SeveralShards(Refused):
-    """The keys of a transaction are in several shards. Give them the same part in braces, for example `{7}`."""
+    """The keys of a transaction are in several shards. Give them the same hash tag, for example `{7}`."""
 
 
 def leaves(error: BaseException) -> list[BaseException]:

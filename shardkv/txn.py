@@ -8,7 +8,7 @@
         when=[txn.check("order{7}", version=3)],
     )
 
-All keys of a transaction must be in the same shard. Keys with the same part in braces always are, here `{7}`.
+All keys of a transaction must be in the same shard. Keys with the same hash tag always are, here `{7}`.
 """
 
 from __future__ import annotations

@@ -250,7 +250,7 @@ class TcpServer:
         return next((hello.level for hello in reversed(self._peers) if hello.sender == peer), None)
 
     def check_tokens(self) -> None:
-        """Disconnect clients whose token was withdrawn or got another role."""
+        """Disconnect clients whose token was revoked or got another role."""
         for client in list(self._open):
             self._check_token(client)
 
@@ -258,7 +258,7 @@ class TcpServer:
         if self._access is not None:
             found = self._access.find(client.token)
             if found is None or found[1] is not client.role:
-                client.cut("its token was withdrawn")
+                client.cut("its token was revoked")
 
     def _note_arriving(self, client: ClientConnection, wanted: int, *, another: bool) -> None:
         """The next request of a client has `wanted` bytes and is still incomplete. `another` says that this is a new
@@ -428,7 +428,7 @@ class TcpServer:
                     self._shares.setdefault(hello.token, Quota(self._limits)),
                 )
                 self._open[client] = None
-                self._check_token(client)  # it may have been withdrawn during the handshake
+                self._check_token(client)  # it may have been revoked during the handshake
                 nursery.start_soon(client.write, stream)
                 try:
                     await self._read_requests(stream, deframer, client, sink)

@@ -26,8 +26,8 @@ class Options(TypedDict, total=False):
     """The options of a client. All may be left out."""
 
     deadline_s: float | None
-    """How long a call may take, in seconds, unless the call has its own deadline. The default is 10. None means for
-    ever."""
+    """How long a call may take, in seconds, unless the call has its own deadline. The default is 10. None means
+    forever."""
     token: str
     """The token that this client proves to the servers. It decides what the client may do. By default it is the variable
     SHARDKV_TOKEN, or the operator's token in the cluster's directory. That directory is `where`, SHARDKV_DIR or

@@ -129,7 +129,7 @@ def health(node: Node, shortage: str = "") -> str:
         return "other peers of its group are short of space: only deletes are accepted"
     # Until then it cannot take over either, so a rolling restart must wait. The default time is too short to tell.
     if not shortage and state.config.election_min_s > ELECTION_MS / 1000 and node.clock() < state.quiet_until:
-        return "restarted: it may vote when its longest election time-out has passed"
+        return "restarted: it may vote when its longest election timeout has passed"
     return shortage or "ok"
 
 

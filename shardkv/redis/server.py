@@ -301,7 +301,7 @@ class RedisServer:
             await trio.sleep(TOKENS_S)
             for connection in list(self._open.values()):
                 if connection.token and self._access.find(connection.token) is None:
-                    connection.close("its token was withdrawn")
+                    connection.close("its token was revoked")
                     await trio.lowlevel.checkpoint()
 
     async def _check_progress(self) -> None:

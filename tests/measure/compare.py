@@ -31,7 +31,7 @@ SHARDKV = Path(sys.executable).with_name("shardkv")
 TURNS = Path(__file__).with_name("compare_turns.py")
 ROOT = Path(__file__).resolve().parents[2]
 BULK_HEAD = (
-    "| data | step | MB/s | etcd, MB/s | ratio | its range | processor s | command, MB | peer, MB | clients keep |\n"
+    "| data | step | MB/s | etcd, MB/s | ratio | its range | CPU s | command, MB | peer, MB | clients keep |\n"
     "|---|---|--:|--:|--:|--:|--:|--:|--:|--:|"
 )
 

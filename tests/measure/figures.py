@@ -94,7 +94,7 @@ def size(printed: str) -> str:
         "keys",
         "memory of a peer, MB",
         "its files, MB",
-        "processor time of all peers for a put, us",
+        "CPU time of all peers for a put, us",
         "for a get, us",
     )
     return markdown(heads, rows, words=0)

@@ -70,7 +70,7 @@ def main() -> int:
     if false:
         print("This breaks programs: bring back what they used. See docs/reference/compatibility.md.")
     elif new and not adds:
-        print(f"If programs may rely on this for ever: python -m tests.surface {' '.join([*sys.argv[1:], '--add'])}")
+        print(f"If programs may rely on this forever: python -m tests.surface {' '.join([*sys.argv[1:], '--add'])}")
     else:
         print(f"{len(found)} things are as listed; not checked: {', '.join(sorted({*PARTS} - {*parts})) or 'nothing'}")
     return int(bool(false or (new and not adds)))

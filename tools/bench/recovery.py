@@ -517,7 +517,7 @@ def recovery_grids(report: Report) -> Sequence[Grid]:
     move = Grid("A shard moves", names)
     pause = Grid("A shard moves: the longest pause of its client", ["MB", "seconds", "+-%"], 0)
     failover = Grid(
-        "Fail-over: the longest pause of a client, ms", ["leader", "trials", "min", "p50", "p90", "p99", "max"]
+        "Failover: the longest pause of a client, ms", ["leader", "trials", "min", "p50", "p90", "p99", "max"]
     )
     for result in report.results:
         found = result["figures"]
@@ -564,5 +564,5 @@ def recovery_charts(report: Report) -> Sequence[Chart]:
             ]
             for r in pauses
         }
-        charts.append(Lines("Fail-over: pauses of a client", "pause, ms", "share of the trials", series, log_x=True))
+        charts.append(Lines("Failover: pauses of a client", "pause, ms", "share of the trials", series, log_x=True))
     return charts

@@ -144,7 +144,7 @@ class Workload:
     """What the clients of a run do, and whether the result is right. Write a subclass for a workload of your own."""
 
     async def work(self, client: LoadClient) -> None:
-        """Do one operation after another, for ever. Each client calls this once, and cancels it at the end. An exception is a
+        """Do one operation after another, forever. Each client calls this once, and cancels it at the end. An exception is a
         violation."""
         raise NotImplementedError
 
@@ -413,7 +413,7 @@ class WatchesAndLocks:
         self._wrong: list[str] = []
 
     async def work(self, client: LoadClient) -> None:
-        """Work for ever, or until something is wrong."""
+        """Work forever, or until something is wrong."""
         rng = client.rng
 
         async def again_and_again(pause_s: float, work: Callable[[], Awaitable[None]]) -> None:
@@ -467,7 +467,7 @@ class Bulk:
         """For each key, the numbers of the values that it may have now."""
 
     async def work(self, client: LoadClient) -> None:
-        """Write for ever, with several writers."""
+        """Write forever, with several writers."""
         async with trio.open_nursery() as nursery:
             for writer in range(WRITERS):
                 nursery.start_soon(self._write, client, writer)

@@ -347,7 +347,7 @@ def add_member(peer_name: str, address: str | None, wait: bool, folder: Path, as
 @dir_option
 @json_option
 def remove_member(peer_name: str, folder: Path, as_json: bool) -> None:
-    """Permanently remove a peer from its group. A running peer transfers leadership and exits.
+    """Permanently remove a peer from its group, even if it is down. A running peer transfers leadership and exits.
 
     Fails with exit code 2 if the remaining healthy voters would not form a majority. You can interrupt and rerun the
     command. In a `shardkv up` cluster, the peer's directory is kept as NAME.removed.

@@ -76,7 +76,7 @@ def _how_to_give(row: Setting) -> dict[str, Any]:
     multiple=True,
     required=True,
     metavar="HOST:PORT,...",
-    help="A shard group's addresses. Repeat for each group; groups are numbered from 1.",
+    help="A shard group's addresses. Repeat for each group; groups are numbered from 1 in this order.",
 )
 @setting_options(lambda row: row.init)
 @click.option("--tls", is_flag=True, help="Also encrypt connections within one machine.")

@@ -98,4 +98,4 @@ def remove(name: str, folder: Path, connect: str | None, deadline: float | None,
     if as_json:
         put_out({"name": name})
     else:
-        click.echo(f"{name} is withdrawn")
+        click.echo(f"{name} is revoked")

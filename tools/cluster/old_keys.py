@@ -52,7 +52,7 @@ def access_lines(folder: Path, manifest: Manifest, kept: Sequence[Grant] | None 
     tokens = f"the operator's token of the new cluster is in {folder / TOKEN_FILE}. "
     own = manifest.token and manifest.token.verifier
     for grant in [grant for grant in kept or () if grant.verifier == own]:
-        tokens += f"It is the old token {grant.name}, which may now do everything and cannot be withdrawn. "
+        tokens += f"It is the old token {grant.name}, which may now do everything and cannot be revoked. "
     others = kept and [grant for grant in kept if grant.verifier != own]
     tokens += revived_text(others) or "No other token was taken over: make new ones with `shardkv token add`"
     tokens += f" (old tokens left out: {left_out})" * bool(left_out)
@@ -86,7 +86,7 @@ def refuse_half_restored(manifest: Manifest) -> None:
 
 
 def outside_controller(rpc: RpcClient, manifest: Manifest) -> Controller:
-    """A controller in this process, on the records of the cluster's controllers. It needs the secret, and waits for ever."""
+    """A controller in this process, on the records of the cluster's controllers. It needs the secret, and waits forever."""
     from shardkv.client.api import make_group_client
     from shardkv.ctrler.config_store import RemoteStore
     from shardkv.ctrler.controller import Controller
@@ -111,7 +111,7 @@ class Exports(Source):
         self._limit_s, self._floor = limit_s, 0
 
     async def before_controllers(self, rpc: RpcClient, manifest: Manifest, start_groups: StartGroups) -> None:
-        """Give the groups their floor. Raises `Refused` and `Unavailable`, and may wait for ever."""
+        """Give the groups their floor. Raises `Refused` and `Unavailable`, and may wait forever."""
         from shardkv.client.group_caller import GroupCaller
         from shardkv.ctrler.upgrade import GROUP_S, raise_group
         from shardkv.peer.replica import wall_ms

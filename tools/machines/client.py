@@ -59,7 +59,7 @@ class CommandClient:
         """Send a command again and again until there is a reply, and return that.
 
         The command takes effect exactly once. If the state machine has no sessions (`StateMachine.scope` returns None), it
-        takes effect at least once. `call` waits for ever. To limit it, use `trio.move_on_after` or `trio.fail_after`; the
+        takes effect at least once. `call` waits forever. To limit it, use `trio.move_on_after` or `trio.fail_after`; the
         command may then have taken effect, or may still do so.
 
         Raises `shardkv.Refused` if the command is too long or not allowed, or if all peers refuse the handshake; or

@@ -292,7 +292,7 @@ class SimCluster(CrashableGroups):
         sessions: bool = True,
         resend: bool = False,
     ) -> Client:
-        """A client of the key/value service, on a new host or on this one. Its calls wait for ever unless they have a
+        """A client of the key/value service, on a new host or on this one. Its calls wait forever unless they have a
         deadline. In a `World` it is on the host that calls this.
 
         It asks the controller peers for the configuration, as in production. With `own_controller` it reads the configuration

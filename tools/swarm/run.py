@@ -1,7 +1,7 @@
 """Play one seed, and give the verdict.
 
 In the first phase everything may fail, and nothing that was acknowledged may be lost. In the second phase the faults
-are over. In each group a random majority is repaired, and the rest stays down for ever. Then everything must work
+are over. In each group a random majority is repaired, and the rest stays down forever. Then everything must work
 again within a certain time.
 """
 
@@ -58,7 +58,7 @@ COMMITS = 200
 VIRTUAL_MAX_S = 600.0
 """All phases together may take this long. No limit counts the time in `shardkv.tools.swarm.catching_up`."""
 CPU_MAX_S = 300.0
-"""If a seed needs more processor time than this, its virtual time has stopped, and it would never end."""
+"""If a seed needs more CPU time than this, its virtual time has stopped, and it would never end."""
 
 PASSED, VIOLATION, NO_CONVERGENCE, CRASH = "passed", "violation", "no convergence", "crash"
 
@@ -107,14 +107,14 @@ def play(seed: int, *, invariants: bool = True, story: Callable[[Run], None] | N
 
 @contextmanager
 def _at_most(cpu_s: float) -> Iterator[None]:
-    """Cancel the block after so much processor time, and raise `NoConvergence`. There is no limit if this is not the main
+    """Cancel the block after so much CPU time, and raise `NoConvergence`. There is no limit if this is not the main
     thread, which alone gets signals."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     scope = trio.CancelScope()
     soon = trio.lowlevel.current_trio_token().run_sync_soon
-    late = NoConvergence(f"no end after {cpu_s:g} s of processor time")
+    late = NoConvergence(f"no end after {cpu_s:g} s of CPU time")
 
     def over(number: int, frame: object) -> None:
         if scope.cancel_called:

@@ -78,7 +78,7 @@ def test_the_operator_cancels_a_late_change_that_holds_up_the_upgrade() -> None:
 def test_a_seed_whose_virtual_time_stands_still_ends_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.tools.swarm.run.CPU_MAX_S", 0.3)
     outcome = play(3)
-    assert (outcome.verdict, outcome.text) == ("no convergence", "NoConvergence: no end after 0.3 s of processor time")
+    assert (outcome.verdict, outcome.text) == ("no convergence", "NoConvergence: no end after 0.3 s of CPU time")
     assert signal.getitimer(signal.ITIMER_PROF) == (0.0, 0.0)
 
 

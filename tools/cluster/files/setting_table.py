@@ -305,7 +305,7 @@ def _conflict(values: Mapping[str, Any], named: Callable[[str], str]) -> tuple[s
     """A setting that does not fit the others, and why."""
     election, heartbeat, name = values["election_timeout_ms"], values["heartbeat_ms"], named("election_timeout_ms")
     if values["lease_reads"] and election != ELECTION_MS:
-        why = "a follower with a shorter time-out could elect another leader during the lease"
+        why = "a follower with a shorter timeout could elect another leader during the lease"
         return named("lease_reads"), f"cannot be used with {name} {election}: {why}"
     if 3 * heartbeat > election:
         return named("heartbeat_ms"), f"{heartbeat} needs {name} of at least {3 * heartbeat}, not {election}"
