@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from functools import partial
 from pathlib import Path
 
@@ -28,7 +29,7 @@ async def run(*words: str) -> Result:
 
 
 async def test_every_index_since_the_first_export_is_replayed(tmp_path: Path) -> None:
-    layout = Layout(ctrl_peers=1, groups=1, replicas=1, keep_exports=20)
+    layout = Layout(ctrl_peers=1, groups=1, replicas=1, keep_exports=20, past_bytes=LOG_BYTES)
     peer = tmp_path / "c" / "server-1-0"
     async with running(tmp_path / "c", layout) as cluster:
         async with clients(cluster) as (kv, _, _):
@@ -56,6 +57,9 @@ async def test_every_index_since_the_first_export_is_replayed(tmp_path: Path) ->
         # The first export has the log from its beginning.
         early = await run("replay", str(peer), "--to-index", "3", "--json")
         assert early.exit_code == 0 and json.loads(early.stdout)["start"] == "an empty state"
+        # Exports, the kept past and the log overlap, and together have each put once.
+        history = await run("history", str(peer), "key")
+        assert re.findall(r"done, version (\d+)", history.stdout) == [str(n + 1) for n in range(number + 1)]
         exports[first].unlink()
         gone = await run("replay", str(peer), "--to-index", "3")
         assert gone.exit_code == 3 and len(gone.stderr.splitlines()) == 1, gone.output
