@@ -195,7 +195,7 @@ class Narrator:
             case AppendStep(_, value):
                 return f"append {self._value(value)} to {key}"
             case ExpireStep(_, ttl):
-                return f"keep {key} for ever" if ttl is None else f"let {key} expire in {span(ttl)}"
+                return f"keep {key} forever" if ttl is None else f"let {key} expire in {span(ttl)}"
             case ExpireIfStep(_, ttl, _, only, new):
                 text = f"let {key} expire in" if new is None else f"put {key} = {self._value(new)} for"
                 wanted = " and ".join(words for flag, words in _EXPIRE_IF.items() if only & flag)
