@@ -4,6 +4,7 @@
     open          opens the directory of a cluster, a peer or a folder, and returns `Disks`
     Disks         its peers, its configurations, the `Verdict` with its `Finding`s, and the `LostWrites`, each a `LostWrite`
     Peer          its log as `Entry`s with their `Operation`s, and its `State` at an index
+    cluster_state the `ClusterState` at a point in time, or in a backup
     DiskError     something cannot be read
 
 The peers may be stopped or running. Other processes read the files, so a damaged one cannot kill the caller. All calls
@@ -12,11 +13,23 @@ block. In Trio, use `trio.to_thread.run_sync` if other tasks must go on meanwhil
 
 from __future__ import annotations
 
-from shardkv.tools.inspect.api import DiskError, Disks, Entry, Operation, Peer, State, Verdict, open
+from shardkv.tools.inspect.api import (
+    ClusterState,
+    DiskError,
+    Disks,
+    Entry,
+    Operation,
+    Peer,
+    State,
+    Verdict,
+    cluster_state,
+    open,
+)
 from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrite, LostWrites
 
 __all__ = [
+    "ClusterState",
     "DiskError",
     "Disks",
     "Entry",
@@ -27,5 +40,6 @@ __all__ = [
     "Peer",
     "State",
     "Verdict",
+    "cluster_state",
     "open",
 ]

@@ -41,7 +41,7 @@ ELSEWHERE = {
 STORIES = ("what-happened.md",)
 """Pages on simulated accidents, which are the same each time: what the commands say is compared, too."""
 
-CLUSTER = ("inspect.md", "disk-failure.md", "backup.md", "moving-shards.md")
+CLUSTER = ("inspect.md", "point-in-time.md", "disk-failure.md", "backup.md", "moving-shards.md")
 """Pages on a running cluster in shardkv-data, in an order in which one cluster does for all."""
 
 NEEDS = {"powercut.md": "strace", "testing-servers.md": "strace"}

@@ -239,6 +239,8 @@ def _accidents(run: Runner) -> None:
     ):
         run(f"inspect {line} --json")
     run(f"inspect get {peer} none-such --json", "the key is not found")
+    run("inspect get killed-in-a-move none-such --at end", "the key did not exist at that time")
+    run("inspect scan killed-in-a-move --at 2001-01-01", "that time is not kept")
     for options in ("", f"--key {key}", "--scan"):
         run(f"inspect replay {peer} --to-index 4 {options} --json")
     for line in ("verify", "timeline", "shiviz", "config-history"):

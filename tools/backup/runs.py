@@ -39,7 +39,7 @@ class Run:
     last: int = END
 
 
-def _usual_folder() -> str:
+def usual_folder() -> str:
     """/var/tmp comes before /tmp, which is often in memory."""
     folders = (os.environ.get("SQLITE_TMPDIR", ""), os.environ.get("TMPDIR", ""), "/var/tmp", "/usr/tmp", "/tmp")
     return next((one for one in folders if os.access(one, os.W_OK | os.X_OK) and Path(one).is_dir()), ".")
@@ -51,7 +51,7 @@ class RunFile:
     def __init__(self, folder: Path | None = None) -> None:
         self.size = 0
         self._advice = "set TMPDIR" if folder is None else f"make room in {folder}"
-        self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(folder or _usual_folder()))  # noqa: SIM115
+        self._file = SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(folder or usual_folder()))  # noqa: SIM115
         self._free: deque[tuple[int, int]] = deque(maxlen=MAX_FREE_EXTENTS)
 
     def _failed(self, error: OSError) -> CannotOpen:

@@ -92,6 +92,20 @@ def _given(*options: str) -> list[str]:
 @FILE
 @click.option("--folder", "store", type=FOLDER, metavar="FOLDER", help="A folder of `shardkv.open`, not a cluster.")
 @click.option(
+    "--from",
+    "disks",
+    multiple=True,
+    type=FOLDER,
+    metavar="DIR",
+    help="Read the disks in this directory of a cluster, a machine or a peer. No peer needs to run. May be repeated.",
+)
+@click.option(
+    "--at",
+    metavar="TIME",
+    help="Save the state at this time, from the disks in --from or --dir: ISO 8601 (UTC by default), seconds since 1970, "
+    "or `end`.",
+)
+@click.option(
     "--without",
     multiple=True,
     type=click.IntRange(1),
@@ -104,6 +118,8 @@ def _given(*options: str) -> list[str]:
 def backup(
     file: Path,
     store: Path | None,
+    disks: tuple[Path, ...],
+    at: str | None,
     without: tuple[int, ...],
     deadline: float,
     folder: Path,
@@ -115,9 +131,12 @@ def backup(
     Each shard is saved as of one moment after the start; different shards have different moments. FILE gets its name only
     after it was read back, and only you may read it. It needs a token with the role admin.
 
+    With --from or --at it reads peers' directories instead, and needs no token. It warns if writes may be missing.
+
     \b
     Examples: shardkv backup monday.backup
               shardkv backup notes.backup --folder notes
+              shardkv backup noon.backup --from shardkv-data --at 2026-01-31T12:00:00Z
     --json: file keys shards bytes.
     """
     from shardkv.tools.cluster.procedures.take_backup import back_up
@@ -125,11 +144,18 @@ def backup(
 
     told_to_end()
     keep_freed_memory()
-    in_folder = store is None and connect is None and has_store(folder)  # as for `get` and `put`
+    in_folder = not disks and store is None and connect is None and has_store(folder)  # as for `get` and `put`
     if without and (in_folder or store is not None):
         fail("--without is for a cluster: a folder has no groups", USAGE)
+    warnings: list[str] = []
     with counter() as progress:
-        if in_folder:
+        if disks or at is not None:
+            if others := _given("store", "connect", *(["folder"] if disks else [])):
+                fail(f"{'--from' if disks else '--at'} reads peers' directories, and cannot take {others[0]}", USAGE)
+            if connect is not None and not disks:
+                fail("--at reads peers' directories, not the cluster in SHARDKV_CONNECT: give --from DIR", USAGE)
+            totals, warnings = _of_disks(disks or (folder,), file, at, without, progress)
+        elif in_folder:
             totals = _of_folder(folder, file, progress)
         elif store is None:
             known = known_peers(folder, connect)
@@ -143,6 +169,21 @@ def backup(
         _warn_of_gaps(totals)
     else:
         click.echo(f"{file}: {described(totals)}, verified")
+    for line in warnings:
+        warn(line)
+
+
+def _of_disks(
+    disks: tuple[Path, ...], file: Path, at: str | None, without: tuple[int, ...], progress: Progress
+) -> tuple[Totals, list[str]]:
+    from shardkv.tools.inspect.moments import parse_time
+    from shardkv.tools.recovery.disk_backup import back_up_disks
+
+    try:
+        at_ms = None if at is None else parse_time(at)
+    except ValueError as error:
+        fail(f"--at: {error}", USAGE)
+    return back_up_disks(disks, file, at_ms, without, progress)
 
 
 def _of_folder(folder: Path, file: Path, progress: Progress) -> Totals:

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from types import MappingProxyType
 from typing import Literal
@@ -18,6 +19,7 @@ from shardkv.ctrler.config_store import CURRENT, NEXT, unpack_change, unpack_con
 from shardkv.raftlog.codec import CodecError
 from shardkv.tools.common.failure import Failure
 from shardkv.tools.inspect.ask.beside import AtHand, heading_of
+from shardkv.tools.inspect.ask.moment import cluster_at
 from shardkv.tools.inspect.ask.reader import Unreadable, ask, log_lines
 from shardkv.tools.inspect.ask.scope import scope_of
 from shardkv.tools.inspect.ask.traces import one_cluster, read_trace
@@ -25,6 +27,7 @@ from shardkv.tools.inspect.judge.findings import Finding
 from shardkv.tools.inspect.judge.lost import LostWrites, lost_writes
 from shardkv.tools.inspect.judge.timeline import configurations
 from shardkv.tools.inspect.judge.verdict import judge
+from shardkv.tools.inspect.moments import KeyRange, parse_time
 from shardkv.tools.inspect.summary import PeerSummary
 from shardkv.tools.inspect.words import Row
 
@@ -272,3 +275,35 @@ def open(directory: str | os.PathLike[str]) -> Disks:
     with _disk_errors():
         one_cluster(heads, 0)
     return Disks(path, MappingProxyType(peers), MappingProxyType(unreadable), (*scope.aside, *scope.beside))
+
+
+@dataclass(frozen=True)
+class ClusterState:
+    """The keys of a whole cluster at one time."""
+
+    values: Mapping[bytes, tuple[bytes, int]]
+    """The value and the version of each key that had not expired, in order of the keys."""
+    expires_ms: Mapping[bytes, int]
+    """For each key with a ttl: when it expires, in ms since 1970."""
+    limits: tuple[str, ...]
+    """Why acknowledged writes may be missing. Empty if the disks prove the answer."""
+    notes: tuple[str, ...]
+    """Other warnings, such as directories that were not read."""
+
+
+def cluster_state(
+    *paths: str | os.PathLike[str], at: datetime | float | str = "end", prefix: str | bytes = b""
+) -> ClusterState:
+    """The committed keys that begin with `prefix`, all in memory. `paths` are directories of a cluster or of its peers, or
+    one backup. `at` is a datetime, seconds since 1970, or a text as for ``inspect scan --at``. Raises `DiskError` if a shard
+    cannot be read, for example because the time is no longer kept."""
+    if not paths:
+        raise TypeError("cluster_state() needs a directory or a backup")
+    keys = KeyRange().within(prefix.encode() if isinstance(prefix, str) else prefix)
+    values, expiries = {}, {}
+    with _disk_errors(), cluster_at([Path(path).absolute() for path in paths], parse_time(at), keys) as found:
+        for row in found.rows():
+            values[row.key] = row.value, row.version
+            if row.expires_ms:
+                expiries[row.key] = row.expires_ms
+    return ClusterState(MappingProxyType(values), MappingProxyType(expiries), tuple(found.limits), tuple(found.notes))

@@ -40,8 +40,8 @@ SECTIONS = {
     "One peer": {
         "info": ("peer_commands:info", "Show who a peer is and where it stands."),
         "follow": ("peer_commands:follow", "Show new entries of a running peer's log."),
-        "get": ("state_commands:get", "Show a key in a peer's state."),
-        "scan": ("state_commands:scan", "List the keys and values in a peer's state."),
+        "get": ("state_commands:get", "Show a key of a peer, of a cluster --at a time, or of a backup."),
+        "scan": ("state_commands:scan", "List the keys of a peer, of a cluster --at a time, or of a backup."),
         "sessions": ("state_commands:sessions", "List the clients' sessions in a peer's state."),
         "replay": ("state_commands:replay", "Show a peer's state at an index of its log."),
     },

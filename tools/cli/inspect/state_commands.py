@@ -12,14 +12,15 @@ from typing import Any
 import click
 
 from shardkv.config import MAX_SHARDS
+from shardkv.places import peer_directories
 from shardkv.tools.cli.common import json_option
 from shardkv.tools.cli.inspect.commands import DIRECTORY, HEX, LIMIT, SHARD, key_hex, show, warn_of_unread
 from shardkv.tools.cli.legacy import RenamedOption
-from shardkv.tools.common.failure import NEGATIVE, warn
+from shardkv.tools.common.failure import NEGATIVE, UNREACHABLE, USAGE, fail, warn
 from shardkv.tools.inspect.ask.beside import AtHand
 from shardkv.tools.inspect.ask.peer_history import KeyHistory, Question
 from shardkv.tools.inspect.ask.reader import ask
-from shardkv.tools.inspect.ask.scope import scope_of
+from shardkv.tools.inspect.ask.scope import is_folder, scope_of
 from shardkv.tools.inspect.judge.key_history import key_history, what_concerns_the_key
 from shardkv.tools.inspect.read.table import HEADER, Screen, Table
 from shardkv.tools.inspect.words import CLIENT_DIGITS, Row, clock, counted, legible, safe
@@ -35,6 +36,11 @@ SHARDS = click.option(
 )
 THROUGH_LOG = click.option(
     "--through-log", is_flag=True, help="Apply the committed rest of the log, in memory. Nothing is written."
+)
+AT = click.option(
+    "--at",
+    metavar="TIME",
+    help="Read a whole cluster as of this time: ISO 8601 (UTC by default), seconds since 1970, or `end`.",
 )
 EXPORT = click.option(
     "--export",
@@ -103,24 +109,53 @@ def _short(value: Any) -> str:
 # --- get and scan ----------------------------------------------------------------------------------------------------
 
 
+def _is_for_a_cluster(paths: tuple[Path, ...], at: str | None) -> bool:
+    """Otherwise the question is for one peer. Raises `Failure` if it is for neither."""
+    if at is not None:
+        return True
+    if len(paths) > 1:
+        fail("several directories need --at TIME, or --at end", USAGE)
+    if not is_folder(paths[0]):
+        from shardkv.tools.backup.file import is_backup
+
+        return is_backup(paths[0])
+    if not is_folder(paths[0] / "state") and (peers := peer_directories(paths[0])):
+        way = f"give that of one peer, such as {peers[0]}, or add --at TIME or --at end"
+        fail(f"{paths[0]} is the directory of a cluster: {way}", UNREACHABLE)
+    return False
+
+
 @click.command()
 @DIRECTORY
-@click.argument("key", metavar="KEY")
+@click.argument("second", metavar="[DIR]... KEY")
+@click.argument("rest", nargs=-1, metavar="")
+@AT
 @HEX
 @THROUGH_LOG
 @SHARDS
 @json_option
-def get(directory: Path, key: str, in_hex: bool, as_json: bool, **options: Any) -> None:
-    """Show a key in a peer's state: value, version, shard, and whether this group serves the shard.
+def get(
+    directory: Path, second: str, rest: tuple[str, ...], at: str | None, in_hex: bool, as_json: bool, **options: Any
+) -> None:
+    """Show a key of a peer, of a cluster --at a time, or of a backup.
 
-    The state on disk is older than the log, because it is written from time to time. --through-log also applies the
-    rest of what is committed, as the disks of this peer and of those beside it show.
+    With --at, give the directory of a cluster, or those of its peers. Then, and for a backup file, --json prints a row for
+    `shardkv load`. The exit code is 1 if the key did not exist, and 3 if the disks cannot prove the answer.
+
+    Otherwise DIR is one peer. Its state on disk is older than the log, because it is written from time to time.
+    --through-log also applies the rest of what is committed, as the disks of this peer and of those beside it show.
 
     \b
     Example: shardkv inspect get shardkv-data/server-1-0 greeting --through-log
     --json: one object: peer at [term, index] through_log stored [term, index] last (of the log) key shard state num gid
     found version bytes value. If it is not found: version 0, value null. gid: the group that its shard was given to.
     """
+    *others, key = second, *rest
+    if _is_for_a_cluster(paths := (directory, *map(Path, others)), at):
+        from shardkv.tools.cli.inspect.moment_commands import get_at
+
+        get_at(paths, at, bytes.fromhex(key_hex(key, in_hex)), options["shards"], in_hex, as_json)
+        return
     answer = _asked("get", directory, key=key_hex(key, in_hex), in_hex=in_hex, **options)
     show(answer, as_json, lambda row: f"{at_line(row)}\n{key_text(row)}")
 
@@ -149,6 +184,8 @@ def key_text(row: Row) -> str:
 
 @click.command()
 @DIRECTORY
+@click.argument("others", nargs=-1, type=click.Path(path_type=Path), metavar="[DIR]...")
+@AT
 @click.option("--prefix", default="", help="Only keys that begin with this.")
 @click.option("--start", default="", help="Only this key and those after it.")
 @click.option("--stop", help="Only keys before this one.")
@@ -159,12 +196,22 @@ def key_text(row: Row) -> str:
 @SHARDS
 @json_option
 def scan(
-    directory: Path, prefix: str, start: str, stop: str | None, in_hex: bool, as_json: bool, **options: Any
+    directory: Path,
+    others: tuple[Path, ...],
+    at: str | None,
+    prefix: str,
+    start: str,
+    stop: str | None,
+    in_hex: bool,
+    as_json: bool,
+    **options: Any,
 ) -> None:
-    """List the keys and values in a peer's state, in order of the keys.
+    """List the keys of a peer, of a cluster --at a time, or of a backup.
 
-    Rows of shards that are frozen or just arriving are marked: clients get no answers from them.
+    With --at, give the directory of a cluster, or those of its peers. Then, and for a backup file, there is no default
+    limit, and --json prints only rows for `shardkv load`. The exit code is 3 if the disks cannot prove the answer.
 
+    Otherwise DIR is one peer. Rows of shards that are frozen or just arriving are marked: clients get no answers from them.
     Exit code 1 if damaged rows were left out.
 
     \b
@@ -175,6 +222,17 @@ def scan(
     """
     options |= {"prefix": key_hex(prefix, in_hex), "start": key_hex(start, in_hex)}
     options["stop"] = None if stop is None else key_hex(stop, in_hex)
+    if _is_for_a_cluster(paths := (directory, *others), at):
+        from shardkv.tools.cli.inspect.moment_commands import scan_at
+        from shardkv.tools.inspect.moments import KeyRange
+
+        last = None if stop is None else bytes.fromhex(options["stop"])
+        keys = KeyRange(bytes.fromhex(options["start"]), last, options["shard"]).within(
+            bytes.fromhex(options["prefix"])
+        )
+        limited = click.get_current_context().get_parameter_source("limit") is not click.core.ParameterSource.DEFAULT
+        scan_at(paths, at, keys, options["shards"], options["limit"] if limited else None, in_hex, as_json)
+        return
     _show_all(_asked("scan", directory, in_hex=in_hex, **options), as_json, lambda row: row_line(row, in_hex))
 
 

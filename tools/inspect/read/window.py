@@ -63,6 +63,12 @@ class Window:
         """The last flushed state up to this index that can be restored, or else the earliest one."""
         return self._before(self._back_to(index)).at
 
+    def start_at(self, time_ms: int) -> Checkpoint:
+        """The last flushed state up to this group time that can be restored, or else the earliest one."""
+        while not 0 < self._before(self._pieces).time_ms <= time_ms and (piece := next(self._older, None)):
+            self._pieces.append(piece)
+        return self._before([piece for piece in self._pieces if not 0 < piece.after.time_ms <= time_ms])
+
     @property
     def first(self) -> LogId:
         """The position of the earliest state. `ZERO` if the whole history is there."""

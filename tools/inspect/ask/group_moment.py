@@ -1,0 +1,148 @@
+"""One group at a point in time: which of its disks can answer, and what they prove together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import combinations
+from pathlib import Path
+
+from shardkv.tools.inspect.answers import Move, typed
+from shardkv.tools.inspect.ask.reader import Unreadable, ask
+from shardkv.tools.inspect.commitment import Commitment, LogShape
+from shardkv.tools.inspect.moments import DiskEnd, GroupAt, KeyRange, ShardAt, iso
+from shardkv.tools.inspect.words import counted
+
+
+@dataclass(frozen=True)
+class Question:
+    """What each group is asked. `at_ms` is None for the end of the disks. `file` is the path of the row file.
+    `with_undecided`: also apply entries that are not known to be committed."""
+
+    at_ms: int | None
+    keys: KeyRange
+    shards: int
+    file: str
+    with_undecided: bool
+
+
+class GroupDisks:
+    """The given disks of one group. After `read`, `found` is its state, or else `problems` and `earliest_ms` say why."""
+
+    def __init__(self, gid: int, disks: Mapping[Path, DiskEnd], question: Question) -> None:
+        self.gid, self._question = gid, question
+        self._commitment = Commitment(disk.shape for disk in disks.values())
+        self.disks = dict(sorted(disks.items(), key=lambda item: item[1].shape.last, reverse=True))
+        """The most up-to-date log first, as Raft would elect it."""
+        self._place = next(iter(self.disks))
+        self._newest = self.disks[self._place].shape
+        self.voters = dict(self._newest.voters)
+        self._voting = {
+            disk.shape.peer: disk
+            for disk in reversed(self.disks.values())
+            if disk.shape.counts and disk.shape.incarnation >= self.voters.get(disk.shape.peer, 1 << 64)
+        }
+        self.found: GroupAt | None = None
+        self.shards: dict[int, ShardAt] = {}
+        self.problems: list[str] = []
+        self.earliest_ms: int | None = None
+
+    @property
+    def sees_every_commit(self) -> bool:
+        """The voters that were not given are too few to commit an entry alone."""
+        return bool(self._voting) and 2 * len(self._voting) >= len(self.voters)
+
+    def read(self) -> None:
+        """Ask one disk after another, until one reaches the time."""
+        for (a, one), (b, other) in combinations(self.disks.items(), 2):
+            index = min(one.shape.commit, other.shape.commit)
+            if len({one.shape.position(index), other.shape.position(index)} - {None}) > 1:
+                self.problems.append(f"{a} and {b} have different committed entries: give only one of them")
+                return
+        for place in self.disks:
+            self._place = place
+            try:
+                found = self._ask(self._question.keys)
+            except Unreadable as error:
+                self.problems.append(error.message)
+                continue
+            if found.earliest_ms is not None:
+                self.earliest_ms = min(found.earliest_ms, self.earliest_ms or found.earliest_ms)
+            elif found.passed or self._commitment.through(self._log) >= self._commitment.last.index:
+                self.found, self.shards = found, {copy.shard: copy for copy in found.shards}
+                return
+            else:
+                self.problems.append(f"{self._place} lacks committed entries")
+
+    @property
+    def _log(self) -> LogShape:
+        return self.disks[self._place].shape
+
+    @property
+    def _applies_undecided(self) -> bool:
+        return self._question.with_undecided and bool(self._newest.holds(self._log.last))
+
+    def _ask(self, keys: KeyRange, index: int | None = None) -> GroupAt:
+        (row,) = ask(
+            "group_at",
+            self._place,
+            shards=self._question.shards,
+            at_ms=self._question.at_ms or max(disk.alive_ms for disk in self.disks.values()),
+            committed=self._commitment.through(self._log),
+            with_undecided=self._applies_undecided,
+            keys=[keys.start.hex(), None if keys.stop is None else keys.stop.hex(), keys.shard],
+            file=self._question.file,
+            index=index,
+        )
+        return typed(GroupAt, row)
+
+    @cached_property
+    def handovers(self) -> list[Move]:
+        """The freezes and installs in the window of the disk that has answered. Raises `Unreadable`."""
+        if self.found is None:
+            return []
+        last = max(self.found.index, self._commitment.through(self._log))
+        return [typed(Move, row) for row in ask("handovers", self._place, shards=self._question.shards, last=last)]
+
+    def after_each(self, step: str, shard: int, nums: range) -> Iterator[ShardAt]:
+        """The shard just after each freeze or install with one of these numbers. Raises `Unreadable`."""
+        for move in self.handovers:
+            if (move.step, move.shard) == (step, shard) and move.num in nums:
+                yield from self._ask(self._question.keys._replace(shard=shard), move.index).shards
+
+    def _may_be_acknowledged(self) -> bool:
+        """Whether a quorum may have the first entry that is not known to be committed."""
+        at = self._newest.position(self._commitment.last.index + 1)
+        if at is None:
+            return False
+        return 2 * sum(not disk.shape.holds(at) for disk in self._voting.values()) < len(self.voters)
+
+    def limits(self) -> Iterator[str]:
+        """Why acknowledged writes may be missing from `found`."""
+        if self.found is None or self.found.passed:
+            return
+        if not self.sees_every_commit:
+            yield (
+                f"group {self.gid}: only {len(self._voting)} of {len(self.voters)} voters were read, so writes after "
+                f"{iso(self.disks[self._place].written_ms)} may be on the other disks"
+            )
+        left_out = self._log.last != self._newest.last or (self.found.undecided and not self._applies_undecided)
+        if left_out and self._may_be_acknowledged():
+            yield (
+                f"group {self.gid}: entries after index {self.found.index} were left out. They are not known to be "
+                "committed, but may have been acknowledged"
+            )
+
+    def notes(self) -> Iterator[str]:
+        """What else the reader should know about `found`."""
+        if self.found is None or self.found.passed:
+            return
+        if self.found.undecided and self._applies_undecided:
+            yield (
+                f"group {self.gid}: applied {counted(self.found.undecided, 'entry', 'entries')} not known to be "
+                "committed, because the end of a log can have acknowledged writes"
+            )
+        alive_ms = max(disk.alive_ms for disk in self.disks.values())
+        if self.sees_every_commit and alive_ms < (self._question.at_ms or 0):
+            yield f"group {self.gid}: its disks end at {iso(alive_ms)}; if they are old copies, later writes are missing"

@@ -1,0 +1,43 @@
+"""`shardkv backup --from`: write a backup from peers' directories, without a running cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from pathlib import Path
+
+from shardkv.limits import MAX_COPY_ROWS, MAX_PAGE_BYTES
+from shardkv.machine.pages import ENTRY_OVERHEAD_BYTES, ROW, page_of
+from shardkv.tools.backup.file import CheckingWriter, NewBackup, Progress, ShardHead, Totals, quiet
+from shardkv.tools.inspect.ask.moment import cluster_at
+from shardkv.tools.inspect.moments import KeyRange, ShardAt
+
+
+def back_up_disks(
+    paths: Sequence[Path], file: Path, at_ms: int | None, without: Collection[int] = (), progress: Progress = quiet
+) -> tuple[Totals, list[str]]:
+    """Write the state at a time, or at the end of the disks, to the new `file`. Also returns warnings. Raises as `cluster_at`
+    and `NewBackup`."""
+    with NewBackup(file) as new, cluster_at(paths, at_ms, KeyRange(), for_backup=True, without=without) as found:
+        writer = CheckingWriter(new.stream, found.header)
+        for shard in range(found.header.shards):
+            copy = found.copies.get(shard, ShardAt(shard))
+            digest = copy.hash.to_bytes(16, "big")
+            writer.begin(ShardHead(shard, copy.rows, copy.size, digest, copy.changes, copy.time_ms, copy.wall_ms))
+            for rows in _batches(found.stored_rows(copy)):
+                writer.page(entries := page_of(rows, MAX_PAGE_BYTES, 0, ()).entries)
+                progress("writing", len(entries))
+        return new.finish(writer.end(), progress), found.notes + found.limits
+
+
+def _batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    batch: list[tuple[bytes, bytes]] = []
+    total = 0
+    for key, payload in rows:
+        size = len(key) + len(payload) + len(ROW) + ENTRY_OVERHEAD_BYTES
+        if batch and (total + size > MAX_PAGE_BYTES or len(batch) == MAX_COPY_ROWS):
+            yield batch
+            batch, total = [], 0
+        batch.append((key, payload))
+        total += size
+    if batch:
+        yield batch
