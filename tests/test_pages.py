@@ -34,6 +34,7 @@ ELSEWHERE = {
     "simulated-disks.md": "tests/tools/simnet/test_page.py",
     "testing-with-shardkv.md": "tests/tools/pytest_plugin/test_pytest_plugin.py",
     "client.md": "tests/shardkv/client/test_client_page.py",
+    "recipes.md": "tests/tools/loading/test_recipes.py",
     "redis.md": "tests/tools/cluster/test_redis_programs.py",
 }
 """Pages whose commands another test runs."""

@@ -40,9 +40,9 @@ def run(*command: str | Path) -> str:
 
 @pytest.mark.slow
 def test_the_programs_on_the_page(cluster: Cluster) -> None:
-    on_trio, blocking, *_ = blocks((ROOT / "docs/guide/client.md").read_text(), "python")
+    blocking, on_trio, *_ = blocks((ROOT / "docs/guide/client.md").read_text(), "python")
     both = f"async def main():\n{indent(on_trio, '    ')}\ntrio.run(main)\nasyncio.run(main())\n{blocking}"
-    said = run("-c", f"import asyncio, shardkv, trio\n{both}".replace("127.0.0.1:7000", cluster.address))
+    said = run("-c", f"import asyncio, shardkv, trio\n{both}".replace("shardkv-data", cluster.address))
     assert said.splitlines() == ["b'job' b'running' 2", "b'job' b'running' 4", "b'job' b'queued' 5"]
 
 
