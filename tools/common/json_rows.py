@@ -16,6 +16,7 @@ from shardkv.user_files import BadText, without_secrets
 
 _FIELDS = frozenset(("key", "key_base64", "value", "value_base64", "version", "expires_ms"))
 _DECODER = json.JSONDecoder(object_pairs_hook=tuple)  # a dict would hide a repeated field
+_scan = _DECODER.scan_once  # type: ignore[attr-defined]  # `raw_decode` without its Python wrapper
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:
@@ -37,7 +38,7 @@ def json_row(key: bytes, value: bytes, version: int, expires_ms: int | None = No
 def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
     """The key, value and `expires_ms` in one line. Raises `BadText`, also for an unknown field, whose data would be lost."""
     try:  # the usual row, in less than half the time
-        pairs, end = _DECODER.raw_decode(line)
+        pairs, end = _scan(line, 0)
         count, expires_ms = len(pairs), None
         if pairs[-1][0] == "expires_ms" and type(pairs[-1][1]) is int:
             count, expires_ms = count - 1, pairs[-1][1]
@@ -47,8 +48,8 @@ def parse_row(line: str) -> tuple[bytes, bytes, int | None]:
             if last == "value":
                 return key.encode(), value.encode(), expires_ms
             if last == "value_base64":
-                return key.encode(), from_base64(last, value), expires_ms
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+                return key.encode(), a2b_base64(value, strict_mode=True), expires_ms
+    except (ValueError, TypeError, LookupError, AttributeError, RecursionError, StopIteration):
         return _row_of(_decoded(line))
     return _row_of(pairs if end == len(line) else _decoded(line))
 
@@ -72,6 +73,8 @@ def _row_of(pairs: Any) -> tuple[bytes, bytes, int | None]:
     if not _FIELDS.issuperset(row):
         raise BadText(_why_unknown(row))
     expires_ms = row.get("expires_ms")
+    if type(expires_ms) is float and expires_ms.is_integer():  # pandas writes a column with gaps like this
+        expires_ms = int(expires_ms)
     if expires_ms is not None and type(expires_ms) is not int:
         raise BadText("expires_ms must be a whole number of milliseconds since 1970")
     return _bytes_in(row, "key", "key_base64"), _bytes_in(row, "value", "value_base64"), expires_ms

@@ -91,7 +91,7 @@ def _decoder(name: str) -> Callable[[str], bytes]:
 
 def _expiry(cell: str) -> int | None:
     try:
-        return int(cell) if cell.strip() else None
+        return int(cell.removesuffix(".0")) if cell.strip() else None
     except ValueError:
         raise BadText(f"expires_ms must be a whole number of milliseconds since 1970, not {cell!r:.24}") from None
 

@@ -7,6 +7,7 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
+from operator import lt
 from tempfile import SpooledTemporaryFile
 from typing import IO
 
@@ -23,6 +24,17 @@ _BOUNDS = [-sys.maxsize - 1 + part * 2 * (sys.maxsize + 1) // PARTS for part in 
 
 def check_file(read: Callable[[], Iterable[list[InputRow]]]) -> int:
     """Count the rows. Each call of `read` starts at the beginning. Raises `BadText` for a bad row or a repeated key."""
+    count = 0
+    keys: list[bytes] = []
+    for batch in read():  # the output of `scan` is sorted, which is cheaper to check
+        keys = keys[-1:] + [row[1] for row in batch]
+        if not all(map(lt, keys, keys[1:])):
+            return _check_unsorted(read)
+        count += len(batch)
+    return count
+
+
+def _check_unsorted(read: Callable[[], Iterable[list[InputRow]]]) -> int:
     count = 0
     offsets: list[array[int]] = []
     with SpooledTemporaryFile(MEMORY_BYTES) as file:

@@ -19,6 +19,8 @@ def read_batches(stream: BinaryIO, columns: Columns, note: Callable[[str], None]
     if not first:
         return
     lines, sign = chain([first], lines), first.lstrip(BLANK)[0]
+    if first.startswith("```"):
+        raise BadText(f"line {number}: remove the lines with ```, which are Markdown")
     if sign == "[":
         raise BadText(f"line {number}: a JSON array, not one object per line: convert it with `jq -c '.[]'`")
     if sign == "{" and columns != Columns():

@@ -57,7 +57,15 @@ def test_values_are_exact_and_what_is_ignored_is_named():
     assert notes == ["line 1 is above the header, and is not loaded", "these columns are not loaded: ttl"]
 
 
+def test_an_expiry_may_be_written_as_pandas_writes_it():
+    for data in (b"key,value,expires_ms\na,,1893456000000.0", b'{"key":"a","value":"","expires_ms":1893456000000.0}'):
+        (((*_, expires_ms),),) = read_batches(io.BytesIO(data), Columns(), pytest.fail)
+        assert repr(expires_ms) == "1893456000000"
+
+
 BAD = {
+    "line 1: remove the lines": f"```csv\n{CSV}```",
+    "line 3: invalid JSON .Expecting value": JSON + "done",
     "line 1 is neither": "a,1\nb,2\n",
     "line 1 may be data": "a,1\n" + CSV,
     "line 1: the header has 2 columns": "key,value,value_base64\n",
@@ -98,6 +106,8 @@ def test_a_repeated_key_is_found_across_batches_and_equal_hashes_are_no_error(mo
     monkeypatch.setattr(rows, "BATCH_ROWS", 10)
     monkeypatch.setattr(duplicates, "MEMORY_BYTES", 100)
     data = b"key,value\n" + b"".join(b"%d,v\n" % n for n in range(50))
+    with pytest.raises(BadText, match="line 12 has the same key as line 11"):
+        checked(data.partition(b"10,")[0] + b"9,w\n")
     for function in (hash, len):
         monkeypatch.setattr(duplicates, "hash", function, raising=False)
         assert checked(data) == 50
