@@ -130,6 +130,8 @@ def test_a_server_without_shards_hands_none_over() -> None:
         (Method.SCAN, [0, b"x" * 402, None, 1, 1]),
         (Method.SCAN, [0, b"", None, 0, 1]),
         (Method.SCAN, [0, b"", None, 1, -1]),
+        (Method.SCAN, [0, b"", None, 1, 1, "yes"]),
+        (Method.SCAN, [0, b"", None, 1, 1, True, True]),
         (Method.STATUS, [1]),
         (Method.WRITE, [0, 0, 0, 0, b""]),
         (99, []),
