@@ -54,7 +54,7 @@ Default = TypeVar("Default")
 class Client(ClientCore):
     """Get, put, delete and scan, from any number of tasks at once. Use `shardkv.connect` to make one.
 
-    Each call can have a deadline in seconds; None means that it waits for ever. A key is a str or bytes of at most
+    Each call can have a deadline in seconds; None means that it waits forever. A key is a str or bytes of at most
     400 bytes, a value is bytes of at most 1 MiB. A longer one raises `Refused`, another type raises `TypeError`. The
     arguments of a call are all checked before it sends anything.
     """
@@ -123,8 +123,8 @@ class Client(ClientCore):
         """Store a value. Returns its version. With a `version`, the key must have it; 0 means that the key must be
         missing. With a `ttl`, the key expires after so many seconds, or that `timedelta`;
         without, it does not expire. With a `lock`, this client
-        must hold it, otherwise this raises `LockLost`. The lock must be in the same shard: give both names the same part in
-        braces.
+        must hold it, otherwise this raises `LockLost`. The lock must be in the same shard: give both names the same
+        hash tag in braces.
 
         Raises `VersionMismatch` or `NoKey` if the key has another version or is missing, `Unavailable` if nothing was
         written, and `Maybe` if the outcome is unknown.
