@@ -17,11 +17,12 @@ from shardkv import disks
 from shardkv.config import shard_of
 from shardkv.ctrler.tokens import change_tokens
 from shardkv.limits import MAX_COPY_ROWS
+from shardkv.machine.shards import State
 from shardkv.peer.tokens import Grant
 from shardkv.raftlog.net.access import Role
 from shardkv.tools.backup.file import open_backup
 from shardkv.tools.inspect.ask import owners
-from shardkv.tools.inspect.moments import iso, parse_time
+from shardkv.tools.inspect.moments import Controllers, GroupAt, ShardAt, iso, parse_time
 from shardkv.tools.sim.cluster import SimCluster
 from shardkv.tools.sim.directories import write_directories
 from shardkv.tools.sim.world import simulate
@@ -50,6 +51,22 @@ def test_the_model_notices_a_shard_that_is_lost_between_two_clocks(monkeypatch):
     monkeypatch.setattr(owners, "_handed_over", lambda deleted, source, target: deleted)
     with pytest.raises(AssertionError, match="Write"):
         check_seed(3)
+
+
+COPIES = {
+    "the target has served it before a cancellation": [(State.SERVING, 5, 1), (State.SERVING, 5, 5)],
+    "cancelled, and still frozen": [(State.FROZEN, 5, 1, 2), (State.DELETED, 5, 5)],
+    "a move back was cancelled before it began": [(State.SERVING, 2, 2), (State.DELETED, 5, 1, 1)],
+    "recovered from a lost group": [(State.SERVING, 105, 105), (State.SERVING, 5, 1)],
+}
+
+
+@pytest.mark.parametrize("case", COPIES)
+def test_group_1_has_the_copy_that_counts(case):
+    groups = {
+        gid: SimpleNamespace(found=GroupAt(), shards={0: ShardAt(0, gid, *COPIES[case][gid - 1])}) for gid in (2, 1)
+    }
+    assert owners.copy_of(0, groups, Controllers()) == groups[1].shards[0]
 
 
 @pytest.fixture(scope="module")
@@ -141,6 +158,8 @@ def test_a_disk_that_lags_behind_a_move_loses_no_shard(played, quick, tmp_path):
     """Both disks serve shard 1, and neither has shard 0."""
     said = back_up(tmp_path / "backup", [played.late / "server-1-0", played.early / "server-2-0"]).stderr
     assert "group 2: only 1 of 3" in said and scan(tmp_path / "backup")[1] == {A: "old", B: "new"}
+    mixed = played.late / "server-0-0", played.early / "server-2-0", *played.early.glob("server-1-*")
+    assert "group 2: only 1 of 3" in scan(*mixed, "--at", "end", "--shard", "0")[2]
     stale = call("inspect", "get", played.late / "server-0-0", *played.early.glob("server-1-*"), A, "--at", "end")
     assert stale.exit_code == 3 and "no directory of group 2" in stale.stderr
 

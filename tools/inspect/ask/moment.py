@@ -187,6 +187,7 @@ class _Directories:
         if at_ms is not None and at_ms > end_ms:
             found.limits.append(f"the disks end at {iso(end_ms)}, so they prove nothing about {iso(at_ms)}")
         used = {gid for copy in copies.values() for gid in (copy.gid, copy.target)}
+        used |= {gid for shard, gid in enumerate(self._controllers.owners) if shard in copies}  # its disk may lag
         for gid, group in self._groups.items():
             found.notes += group.problems
             if gid in used:
