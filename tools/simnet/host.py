@@ -412,7 +412,7 @@ class Host:
 
     def set_clock(self, *, ahead_s: float = 0.0, speed: float = 1.0) -> None:
         """Set its wall clock to the right time plus `ahead_s`, which may be negative. From now on all its clocks run at this
-        speed, time-outs too: with 1.1, ten seconds last only nine."""
+        speed, timeouts too: with 1.1, ten seconds last only nine."""
         now = self._world._clock.now
         if speed != 1.0 or self._speed is not None:
             from shardkv.tools.simnet.clocks import set_speed  # it imports private names of Trio, which may be gone
