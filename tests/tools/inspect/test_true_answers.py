@@ -129,10 +129,17 @@ def test_a_history_is_about_its_key_and_a_live_copy_stands_where_it_happened(tmp
     page = p.LiveChunk(0, 2, b"", live_position(b"\0k", 1), b"", encode_entries([(b"\0k", encode_row(1, b"x"))]))
     Made(0, [command(2, 2, p.Identify(7, b""), page, time_ms=NOON_MS - 5)], 2, gid=2).write(tmp_path)
     asked = ("history", tmp_path, "k", "--shards", 1)
-    assert [row["command"] for row in rows(*asked)[1:-1]] == ["install", "put", "livechunk", "delete", "freeze"]
+    assert [row["command"] for row in rows(*asked)[1:-1]] == [
+        "install",
+        "identify",
+        "put",
+        "livechunk",
+        "delete",
+        "freeze",
+    ]
     out = run(*asked)[1]
     assert [line.split()[3] for line in out.splitlines() if "->" in line] == ["put", "delete", "freeze"]
-    assert "not shown: 2 internal steps" in out
+    assert "not shown: 3 internal steps" in out
 
 
 @pytest.mark.parametrize(("ids", "refused"), [({2: 9}, True), ({0: 7, 1: 8, 2: 9}, False)])

@@ -46,7 +46,6 @@ def peer_history(peer: AtHand, question: Question, label: str = "") -> KeyHistor
     export = None if question.export is None else str(question.export)
     head, *rows, end = ask("history", peer.place, export=export, **options)
     head["peer"] = label or head["peer"]
-    rows = [row for row in rows if row["command"] != "identify"]  # it is about the group, whatever shards it has
     for row in rows:
         fate = "yes" if row["committed"] else peer.fate(row["term"], row["index"])
         row |= {"peer": head["peer"], "committed": fate == "yes", "fate": fate}
