@@ -4,7 +4,7 @@ A backup asks for one shard after another, and finds each as a client does. So a
 The leader shows it as of one moment (`shardkv.peer.shard_views`). If that peer goes away, the shard begins again.
 While a peer reads a page, the one before is checked and written.
 
-Many small shards are read ahead into memory, from all groups at once. In the file's order, each of them would wake an idle
+Many small shards are read ahead into memory, from many groups at once. In the file's order, each of them would wake an idle
 group, whose heartbeats then cost several times as much as the shard.
 """
 
@@ -42,6 +42,10 @@ MANY_SHARDS = 64
 """With fewer shards, reading ahead saves too little."""
 AHEAD_BYTES = 32 << 20
 """A shard is read ahead if its keys and values fit into an equal share of this, and into one page."""
+AHEAD_S = 1.0
+"""If a shard takes longer, as on a slow link or without a leader, its group is not read ahead any further."""
+AHEAD_GROUPS = 64
+"""How many groups are read at a time."""
 
 
 class _View(NamedTuple):
@@ -126,17 +130,21 @@ class ClusterBackup:
     async def _read_ahead(self, header: Header) -> None:
         """A shard that fails here is read again in its turn, which reports the error."""
         by_group: dict[int, list[int]] = {}
-        with trio.move_on_after(min(PAGE_S, self._deadline_s)):
+        with trio.move_on_after(AHEAD_S):
             await self._router.config()
             for shard in sorted(set(range(header.shards)) - set(header.missing)):
                 by_group.setdefault(self._router.owner(shard), []).append(shard)
 
+        limit = trio.CapacityLimiter(AHEAD_GROUPS)
+
         async def while_small(shards: list[int]) -> None:
-            for shard in shards:
-                with trio.move_on_after(min(PAGE_S, self._deadline_s)), suppress(Refused, CodecError):
-                    await self._small_shard(shard, AHEAD_BYTES // header.shards)
-                if shard not in self._ahead:
-                    return
+            async with limit:
+                for shard in shards:
+                    await self._rest.wait()
+                    with trio.move_on_after(AHEAD_S), suppress(Refused, CodecError):
+                        await self._small_shard(shard, AHEAD_BYTES // header.shards)
+                    if shard not in self._ahead:
+                        return
 
         async with trio.open_nursery() as nursery:
             for shards in by_group.values():
@@ -150,7 +158,10 @@ class ClusterBackup:
         if (view := await self._open(finder)) is None:
             return
         if view.head.size <= min(max_bytes, self._window.size_bytes):
+            began = trio.current_time()
             page = await self._page(view.peer, view.name, b"")
+            if page is not None and page.busy:
+                self._rest.after(len(page.entries), began)
             if page is not None and not page.more:
                 self._ahead[shard] = view.head, page.entries
         await view.close()

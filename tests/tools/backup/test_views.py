@@ -183,7 +183,7 @@ def test_many_small_shards_are_read_from_all_groups_at_once(event):
         backup = ClusterBackup(kv._router, lambda: 0, deadline_s=5, page_bytes=4000)
         if event == "a group is down":
             cluster.group(2).crash()
-            with pytest.raises(Unavailable, match="--without 2"):
+            with trio.fail_after(6.5), pytest.raises(Unavailable, match="--without 2"):
                 await backup.write(stream, Header(b"id", 64, 1, 0))
             return
         world.net.on_event = lambda kind, at, source, target, data=b"": kind == "request" and asked.append(target)
