@@ -154,15 +154,15 @@ def write_block(name: str, file: Path, text: str) -> None:
 
 
 def headlines(page: str) -> str:
-    """The README's figures, from the tables of this page."""
+    """The README's figures, from the tables of this page. Ratios are ranges, because rounds differ by over a quarter."""
     python, pauses = block("python", page), block("recovery", page)
     rows = [[cell.strip(" *") for cell in line.split("|")[1:-1]] for line in as_printed(python).splitlines()]
-    found = {(source, call, beside): (rate, ratio) for source, call, rate, beside, _, ratio, _ in rows}
+    found = {(source, call, beside): (rate, spread) for source, call, rate, beside, _, _, spread in rows}
 
     def claim(source: str, beside: str) -> str:
-        (puts, put_ratio), (gets, get_ratio) = found[source, "put", beside], found[source, "get", beside]
+        (puts, put_range), (gets, get_range) = found[source, "put", beside], found[source, "get", beside]
         link = f"[{puts} puts or {gets} gets a second]({PERFORMANCE}#from-a-python-program)"
-        return f"{link}: {put_ratio} and {get_ratio} times {beside}"
+        return f"{link}: {put_range} and {get_range} times {beside}"
 
     versions = " and ".join(dict.fromkeys(re.findall(r"[Vv]ersion (\d+\.\d+\.\d+)", python + pauses)))
     (cores,) = re.findall(r"(\d+) cores", block("machine", page))
