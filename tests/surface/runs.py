@@ -201,7 +201,8 @@ def _peers(run: Runner) -> None:
     run("peer remove server-3-9", "no such peer")
     for peer in range(3):
         run(f"peer kill server-3-{peer}")
-    run("ctrl join 3 --deadline 1", "the change goes on")
+    # The change begins only after the controllers have tried to reach the dead group, which can take over a second.
+    run("ctrl join 3 --deadline 5", "the change goes on")
     run("ctrl cancel --json")
     run("failpoints server-1-0 save.done=kill")
     run("put k 1 --deadline 2", "the outcome is unknown")
