@@ -50,7 +50,7 @@ class Redis(System):
         known = [dict(zip(words[::2], words[1::2], strict=True)) for words in known]
         if [one["flags"] for one in known if one["runid"]] != ["master", "slave"]:
             return False
-        # Not earlier: a slow start would cause a failover that fails, and then the sentinel tries none for a while.
+        # Not earlier: a slow start would cause a fail-over that fails, and then the sentinel tries none for a while.
         return sentinel.ask("SENTINEL", "set", "notes", "down-after-milliseconds", "300") == "OK"
 
     def leader(self, members):
