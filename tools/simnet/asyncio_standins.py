@@ -86,6 +86,15 @@ def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
     raise refuse(what, OWN_LOOP)
 
 
+def _as_completed(fs: Any, *, timeout: float | None = None, real: Any = asyncio.as_completed) -> Any:
+    """asyncio starts the coroutines in the order of their addresses. Here the seed chooses the order."""
+    loop: Any = playing.loop
+    if loop is not None and not asyncio.isfuture(fs) and not asyncio.iscoroutine(fs):
+        loop.rng.shuffle(awaitables := list(dict.fromkeys(fs)))
+        fs = map(asyncio.ensure_future, awaitables)
+    return real(fs, timeout=timeout)
+
+
 def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.Logger.handle) -> None:
     """Servers such as uvicorn log each `BaseException`, also those with which a world ends their tasks."""
     host: Host | None = host_or_none()
@@ -96,6 +105,7 @@ def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.
 stands_for(asyncio.run)(partial(_no_other_loop, "asyncio.run()"))
 replaces(asyncio.Runner, "__init__", refused(asyncio.Runner.__init__, "asyncio.run() or a Runner", OWN_LOOP))
 replaces(logging.Logger, "handle", _log)
+_replace(asyncio.as_completed, _as_completed)
 _replace(asyncio.new_event_loop, partial(_no_other_loop, "a second event loop"))
 _replace(asyncio.get_event_loop, asyncio.get_running_loop)  # a simulated thread is not the main one
 _replace(signal.signal, lambda number, handler: signal.getsignal(number))  # uvicorn would take Ctrl-C from pytest

@@ -179,6 +179,18 @@ async def test_the_test_and_a_program_set_each_others_events(world):
     assert world.now() == 1
 
 
+def test_the_seed_decides_in_which_order_as_completed_starts_coroutines():
+    async def main():
+        coroutines = [asyncio.sleep(1, number) for number in range(20)]
+        kept.append(coroutines)  # so each run has other addresses
+        return [await each for each in asyncio.as_completed(coroutines * 2)]
+
+    kept = []
+    first, again, other = (run(main, seed=seed) for seed in (1, 1, 2))
+    assert first == again != other
+    assert sorted(first) == list(range(20))
+
+
 # --- how programs end ----------------------------------------------------------------------------------------------------
 
 
