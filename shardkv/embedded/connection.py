@@ -143,6 +143,8 @@ class Connection(InProcess):
     def _check(self) -> None:
         if self._process != os.getpid():
             raise RuntimeError("this folder was opened in the parent process, before a fork: open it again")
+        if self._shared and not self._is_closed:
+            self._server.end_if_gone()
         if self._is_closed or self._server.over:
             raise Refused(self._server.over or _CLOSED)
 
@@ -178,7 +180,7 @@ class Connection(InProcess):
 
     def _hand_off(self, command: KeyCommand, deadline_s: float | None) -> list[Any] | None:
         assert isinstance(self._store, SharedKvServer)
-        if self._store._engine._over or self._process != os.getpid():
+        if self._store._engine._over or self._process != os.getpid() or self._server.is_gone():
             return None
         handoff = Handoff(command)
         try:

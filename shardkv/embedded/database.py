@@ -60,9 +60,19 @@ class Database:
         self.identity = _identity(folder / STATE)
         self._closing = threading.Lock()
 
+    def is_gone(self) -> bool:
+        """Whether its directory was deleted, moved or replaced. The open files still work, but nobody else sees them."""
+        try:
+            found = self.common.engine.path.stat()
+        except OSError as error:
+            if error.errno is None:  # the `TimeoutError` of a signal handler
+                raise
+            return isinstance(error, FileNotFoundError | NotADirectoryError)
+        return (found.st_dev, found.st_ino) != self.identity
+
     def is_usable(self) -> bool:
         """False after a failed commit, and if its directory was deleted or replaced."""
-        return not self.common.engine._over and _identity(self.common.engine.path) == self.identity
+        return not self.common.engine._over and not self.is_gone()
 
     def release(self) -> None:
         """The last user closes it."""

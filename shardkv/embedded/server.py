@@ -24,7 +24,7 @@ from shardkv.embedded.database import Database, acquire
 from shardkv.embedded.folder import LEVEL, STATE, as_client_errors
 from shardkv.errors import leaves
 from shardkv.machine.kv_machine import KvMachine
-from shardkv.peer.disk import STATE_STALL_S, watch_disk
+from shardkv.peer.disk import LOOK_S, STATE_STALL_S, watch_disk
 from shardkv.peer.kvsrv_direct import DirectKvServer
 from shardkv.peer.kvsrv_shared import SharedCommon, SharedKvServer
 from shardkv.peer.server import GroupServer
@@ -210,6 +210,7 @@ class FolderServer:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self.handler.watchers.run)
                     nursery.start_soon(self.store.follow_alarms)
+                    nursery.start_soon(self._watch_folder)
                     if isinstance(self.store, SharedKvServer):
                         nursery.start_soon(self.store.poll)
                         nursery.start_soon(self._warn_if_blocked, self.store)
@@ -223,6 +224,20 @@ class FolderServer:
                     )
             except* StoreError as problems:  # a commit has just failed
                 self._fail(leaves(problems)[0])
+
+    def is_gone(self) -> bool:
+        """See `Database.is_gone`. Any thread may ask."""
+        return self._database is not None and self._database.is_gone()
+
+    def end_if_gone(self) -> None:
+        """Refuse all further calls if the folder no longer holds this store."""
+        if self.is_gone():
+            self._fail(StoreError(f"{self.folder} is gone: it was deleted, moved or replaced"))
+
+    async def _watch_folder(self) -> None:
+        while True:
+            await trio.sleep(LOOK_S)
+            self.end_if_gone()
 
     async def _warn_if_blocked(self, store: SharedKvServer) -> None:
         was_blocked = False

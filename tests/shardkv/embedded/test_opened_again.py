@@ -141,6 +141,21 @@ def test_a_store_that_was_deleted_is_created_anew_beside_its_old_client(tmp_path
             assert new.add("n") == 2
 
 
+def test_a_client_stops_using_a_store_that_was_replaced_by_a_copy(tmp_path, monkeypatch, shared):
+    monkeypatch.setattr("shardkv.embedded.server.LOOK_S", 3600 if shared else 0.01)  # a sharer checks at each write
+    with shardkv.open_sync(tmp_path, shared=shared) as kv:
+        kv.add("n")
+        (tmp_path / "state").rename(tmp_path / "old")
+        shutil.copytree(tmp_path / "old", tmp_path / "state")
+        if not shared:
+            until(lambda: kv._presence.ready()._router.rpc._store._engine._over)
+        for call in (lambda: kv.put("n", b"5"), lambda: kv.get("n")):
+            with pytest.raises(shardkv.Refused, match="deleted, moved or replaced"):
+                call()
+        with shardkv.open_sync(tmp_path, shared=shared) as new:
+            assert new.add("n") == 2
+
+
 def test_the_clients_of_a_process_must_agree_on_sharing(tmp_path, shared):
     kv = shardkv.open_sync(tmp_path, shared=shared)
     kv.add("n")
