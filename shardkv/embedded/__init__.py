@@ -7,6 +7,7 @@ It has the calls of `connect` and `connect_sync`, and needs no port. It is a kvs
     server        one for each Trio loop that has clients
     database      one for each process
     folder        the files
+    forks         keeps `fork` apart from opening and closing
 
 **The guarantees**:
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from shardkv.embedded.folder import STAMP, STATE, TABLES, as_client_errors, create_if_missing, open_for_keys
+from shardkv.embedded.forks import no_fork
 from shardkv.errors import Unavailable
 from shardkv.peer.kvsrv_direct import Common
 from shardkv.peer.kvsrv_shared import SharedCommon
@@ -87,7 +88,8 @@ class Database:
         with self._closing:
             if self in _registry.databases:
                 self.common.fail(f"{self.folder} was replaced, or a commit to it has failed")
-                self.common.writable.close()
+                with no_fork():
+                    self.common.writable.close()
                 with _registry.lock:
                     _registry.databases.remove(self)
 
@@ -96,7 +98,8 @@ def acquire(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: 
     """The database of a store, which is created or opened if necessary. `now` becomes the monotonic clock of an exclusive
     one. `keep_waiting` is asked while somebody else delays this. Raises `Refused` or `Unavailable`."""
     with as_client_errors(), ExitStack() as turn:
-        create_if_missing(folder)
+        with no_fork():
+            create_if_missing(folder)
         identity = _identity(folder / STATE)
         with _registry.lock:
             opening = _registry.opening.setdefault(identity, threading.Lock())
@@ -134,6 +137,8 @@ def _open(folder: Path, shared: bool, now: Callable[[], float], keep_waiting: Ca
     with ExitStack() as locked, ExitStack() as undo:
         if shared:
             locked.enter_context(write_lock(folder / STATE, keep_waiting))
+        locked.enter_context(no_fork())
+        if shared:
             joined = MultiProcessEngine.join(folder / STATE, TABLES, STAMP, lambda: open_for_keys(folder).close())
             undo.callback(joined.close)
             common = SharedCommon(joined, _wall_ms)

@@ -2,6 +2,8 @@
 
 import asyncio
 import shutil
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -154,6 +156,31 @@ def test_a_client_stops_using_a_store_that_was_replaced_by_a_copy(tmp_path, monk
                 call()
         with shardkv.open_sync(tmp_path, shared=shared) as new:
             assert new.add("n") == 2
+
+
+FORK_WHILE_OPENING = """
+import os, sys, threading, shardkv, shardkv.embedded
+from shardkv.store import lmdb_engine
+
+half_open, forking, hold = threading.Event(), threading.Event(), lmdb_engine.hold_lmdb_locks
+lmdb_engine.hold_lmdb_locks = lambda *args: (half_open.set(), forking.wait(60), hold(*args))
+os.register_at_fork(before=forking.set)
+kv = shardkv.open_sync(sys.argv[1], shared=True, deadline_s=60)
+thread = threading.Thread(target=kv.add, args=("n",))
+thread.start()
+assert half_open.wait(60)
+if not os.fork():
+    kv.add("n")
+    os._exit(0)
+os.wait()
+thread.join()
+assert kv.add("n") == 3
+"""
+
+
+@pytest.mark.slow
+def test_a_process_may_fork_while_another_thread_opens_the_store(tmp_path):
+    subprocess.run([sys.executable, "-c", FORK_WHILE_OPENING, tmp_path], check=True, timeout=120)
 
 
 def test_the_clients_of_a_process_must_agree_on_sharing(tmp_path, shared):
