@@ -25,7 +25,21 @@ def read_batches(stream: BinaryIO, columns: Columns, note: Callable[[str], None]
         raise BadText(f"line {number}: a JSON array, not one object per line: convert it with `jq -c '.[]'`")
     if sign == "{" and columns != Columns():
         raise BadText(f"line {number}: this is JSON, and --key-column and --value-column are only for CSV")
-    yield from batches_of(_json_rows(lines, number) if sign == "{" else csv_rows(lines, number, columns, note))
+    if sign == "{":
+        yield from batches_of(_json_rows(lines, number))
+    else:
+        yield from batches_of(csv_rows(_checked_end(lines, not stream.seekable(), note), number, columns, note))
+
+
+def _checked_end(lines: Iterator[str], is_pipe: bool, note: Callable[[str], None]) -> Iterator[str]:
+    """A CSV row that is cut off still parses. That is no error, because some spreadsheets omit the last line break."""
+    for line in lines:
+        if line[-1] in "\r\n":
+            yield line
+        else:
+            if is_pipe and not _is_empty(line):
+                note("the input ends without a line break: check that its last row is complete")
+            yield line.removesuffix("\x1a")
 
 
 def _is_empty(line: str) -> bool:

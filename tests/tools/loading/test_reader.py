@@ -34,6 +34,7 @@ def checked(data: bytes) -> int:
         f"\n{JSON}\n \n\x1a",
         CSV,
         CSV.rstrip(),
+        CSV.rstrip() + "\x1a",
         f"Prices,\n,\n{CSV},\n\n",
         'sep=;\nKey;VALUE;\n007;1.50;\né;"a,;""b""";\n',
         '\tvalue\tkey\tnote\n0\t1.50\t007\t\n1\ta,;"b"\té\tx\n',
@@ -61,6 +62,13 @@ def test_an_expiry_may_be_written_as_pandas_writes_it():
     for data in (b"key,value,expires_ms\na,,1893456000000.0", b'{"key":"a","value":"","expires_ms":1893456000000.0}'):
         (((*_, expires_ms),),) = read_batches(io.BytesIO(data), Columns(), pytest.fail)
         assert repr(expires_ms) == "1893456000000"
+
+
+@pytest.mark.parametrize(("is_pipe", "end", "warnings"), [(True, b"", 1), (True, b"\n", 0), (False, b"", 0)])
+def test_a_pipe_that_ends_within_a_row_gives_a_warning(is_pipe, end, warnings):
+    notes, stream = [], Dripping(b"key,value\na,12" + end)
+    stream.seekable = lambda: not is_pipe
+    assert pairs(stream, note=notes.append) == [(b"a", b"12")] and len(notes) == warnings
 
 
 BAD = {
