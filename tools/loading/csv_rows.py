@@ -51,6 +51,7 @@ def csv_rows(lines: Iterator[str], first: int, columns: Columns, note: Callable[
     to_key, to_value = _decoder(key_name), _decoder(value_name)
     reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.is_spaced, strict=True)
     line = below = header.line + 1
+    has_warned = False
     try:
         for cells in reader:
             if (len(cells) == width and cells[key_at].strip()) or _has_data(cells, header, key_at):
@@ -59,6 +60,9 @@ def csv_rows(lines: Iterator[str], first: int, columns: Columns, note: Callable[
                     raise BadText("the key begins or ends with white space: remove it, or use JSON Lines to keep it")
                 if key.lower() == key_name and _name(value) == value_name:
                     raise BadText("the header is repeated: remove this line")
+                last = header.line + reader.line_num
+                if last > line and not has_warned and (has_warned := _may_hide_rows(cells, header)):
+                    note(f"lines {line} to {last} are read as one row: check that its quotes are intended")
                 yield line, to_key(key), to_value(value), None if expiry_at is None else _expiry(cells[expiry_at])
             line = below + reader.line_num
     except csv.Error as error:
@@ -83,6 +87,15 @@ def _has_data(cells: list[str], header: _Header, key_at: int) -> bool:
     if not cells[key_at].strip():
         raise BadText("the key is empty")
     return True
+
+
+def _may_hide_rows(cells: list[str], header: _Header) -> bool:
+    """Two stray quotes in a column, such as ditto marks, make one field of everything between them."""
+    return any(
+        (breaks := cell.count("\n") or cell.count("\r"))
+        and cell.count(header.delimiter) >= breaks * (len(header.names) - 1)
+        for cell in cells
+    )
 
 
 def _decoder(name: str) -> Callable[[str], bytes]:
@@ -121,7 +134,8 @@ def _find_header(lines: Iterator[str], first: int, columns: Columns, note: Calla
             names = [*map(_name, _cells(line, delimiter))]
             if all(set(_spellings(name)) & set(names) for name in columns):
                 _check_titles(above, first, delimiter, note)
-                return _Header(number, delimiter, line.count(f"{delimiter} ") >= max(len(names) - 1, 1), names)
+                spaces = sum(unquoted.count(f"{delimiter} ") for unquoted in line.split('"')[::2])
+                return _Header(number, delimiter, spaces >= max(len(names) - 1, 1), names)
         above.append(line)
     raise BadText(
         f"line {first} is neither a JSON object nor a CSV header with the columns {columns.key!r} and {columns.value!r}: "

@@ -71,6 +71,16 @@ def test_a_pipe_that_ends_within_a_row_gives_a_warning(is_pipe, end, warnings):
     assert pairs(stream, note=notes.append) == [(b"a", b"12")] and len(notes) == warnings
 
 
+def test_stray_quotes_that_join_rows_give_one_warning():
+    notes = []
+    assert len(pairs(io.BytesIO(b'key,value\na,"\nb,1\nc,"\nd,"\ne,"\n'), note=notes.append)) == 2
+    assert notes == ["lines 2 to 4 are read as one row: check that its quotes are intended"]
+
+
+def test_a_space_within_a_column_name_does_not_strip_the_values():
+    assert pairs(io.BytesIO(b'key,"name, first"\na, b\n'), ("key", "name, first")) == [(b"a", b" b")]
+
+
 BAD = {
     "line 1: remove the lines": f"```csv\n{CSV}```",
     "line 3: invalid JSON .Expecting value": JSON + "done",
