@@ -89,8 +89,8 @@ def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator
     too_large = BadText(f"larger than the limit of {_size_text(limit)} for such a file")
     if _known_size(stream) > limit:
         raise too_large
-    data = stream.read(_CHUNK_BYTES)
-    while 0 < len(data) < len(codecs.BOM_UTF32) and (more := stream.read(_CHUNK_BYTES)):  # a pipe without a buffer
+    data = _chunk(stream)
+    while 0 < len(data) < len(codecs.BOM_UTF32) and (more := _chunk(stream)):  # a pipe without a buffer
         data += more
     encoding = _encoding_of(data)
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate)
@@ -110,7 +110,18 @@ def _pieces(stream: BinaryIO, limit: int, *, translate: bool = True) -> Iterator
         if not data:
             return
         size, line = size + len(data), line + _line_ends(piece)
+        data = _chunk(stream)
+
+
+def _chunk(stream: BinaryIO) -> bytes:
+    """The parent process may have left a pipe non-blocking. Then `read` returns None while it is empty."""
+    data: bytes | None = stream.read(_CHUNK_BYTES)
+    while data is None:
+        import select  # rarely needed
+
+        select.select([stream], [], [])
         data = stream.read(_CHUNK_BYTES)
+    return data
 
 
 def _known_size(stream: BinaryIO) -> int:

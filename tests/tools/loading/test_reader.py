@@ -1,6 +1,7 @@
 """Files as people save them load like clean ones, and a bad one is refused with its line."""
 
 import io
+import os
 import tracemalloc
 
 import pytest
@@ -79,6 +80,20 @@ def test_stray_quotes_that_join_rows_give_one_warning():
 
 def test_a_space_within_a_column_name_does_not_strip_the_values():
     assert pairs(io.BytesIO(b'key,"name, first"\na, b\n'), ("key", "name, first")) == [(b"a", b" b")]
+
+
+def test_a_non_blocking_pipe_is_waited_for():
+    class Late(io.FileIO):
+        def read(self, size):
+            if (data := super().read(size)) is None:
+                os.write(theirs, b"key,value\na,1\n")
+                os.close(theirs)
+            return data
+
+    ours, theirs = os.pipe()
+    os.set_blocking(ours, False)
+    with Late(ours) as stream:
+        assert pairs(stream) == [(b"a", b"1")]
 
 
 BAD = {
