@@ -362,17 +362,26 @@ def test_a_shard_that_was_revoked_after_a_compaction_is_never_called_fine(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rolled_back", [False, True])
+@pytest.mark.parametrize("rolled_back", [0, 1, 3])
 def test_a_removed_peer_that_shares_no_entry_is_doubted_only_if_its_group_may_have_gone_back(tmp_path, rolled_back):
+    """One old disk is enough for a loss if the other member was cut off, although that one's journal has no gap."""
+
     async def script(accident: Accident, kv) -> None:
         world, group = accident.cluster._world, accident.cluster.group(1)
         await kv.put(KEYS[0], b"first")
         await trio.sleep(3)
         old = {place: disk.copy() for place, disk in world._disks.items() if place[0] in group.names.values()}
+        if rolled_back == 1:
+            world.net.isolate("server-1-1")
         await kv.put(KEYS[0], b"second")
         await trio.sleep(3)
         accident.copy("old", 1)
-        if rolled_back:
+        if rolled_back == 1:
+            group.crash(0, 2)
+            world._disks |= {place: disk for place, disk in old.items() if place[0] == "server-1-0"}
+            world.net.heal()
+            group.start(0)
+        elif rolled_back:
             group.crash()
             world._disks |= old
             group.start()
@@ -388,7 +397,7 @@ def test_a_removed_peer_that_shares_no_entry_is_doubted_only_if_its_group_may_ha
     folder = played(tmp_path, script, 3, replace(stories.LIMITS, log_bytes=600, keep_bytes=100, behind_bytes=0), False)
     (tmp_path / "old" / "server-1-2").rename(folder / "server-1-2.removed")
     code, text = lost(folder)
-    assert (code != 0, "server-1-2.removed" in text) == (rolled_back, rolled_back), text
+    assert (code != 0, "server-1-2.removed" in text) == (rolled_back > 0, rolled_back > 0), text
 
 
 @pytest.mark.slow

@@ -243,7 +243,8 @@ class _Search:
 
     def _is_past(self, log: Log) -> bool:
         """Shared entries prove it. A peer that has left or lagged for long shares none. Then its writes can be lost only
-        if the group was put back to older disks, and a member's journal can rule that out."""
+        if members were put back to older disks. The journals of a majority can rule that out. One journal cannot: that member
+        may have been cut off, and never have had the writes."""
         side = self.sides.get(_gid(log.disk))
         if side is None or not {side.place, log.disk.place} <= self.outlines.keys():
             return False
@@ -257,11 +258,13 @@ class _Search:
             return proved
         peer, incarnation = log.shape.peer, log.shape.incarnation
         has_left = present.facts.has_removed(peer) or dict(present.facts.members).get(peer, 0) > incarnation
-        return (has_left or self._is_member(log)) and any(
+        group = self.members.groups[_gid(side)]
+        witnesses = sum(
             ran_through(other.facts.journal, ours.time_ms)
-            for other in self.members.groups[_gid(side)].logs
-            if other.shape.commit > ours.last and not contradict(other, present)
+            for other in group.logs
+            if other.shape.commit > ours.last and not contradict(other, present) and not group.learns(other.shape.peer)
         )
+        return (has_left or self._is_member(log)) and 2 * witnesses > group.size
 
     def _is_repaired(self, shard: int) -> bool:
         """Whether the shard may have gone on from an older copy."""
