@@ -838,6 +838,10 @@ class Node:
         )
         self._ring()
 
+    def make_room(self, size_bytes: int) -> None:
+        """See `SnapshotHost.make_room`."""
+        self.rsm.make_room(size_bytes)
+
     def drop_state(self) -> bool:
         """See `SnapshotHost.drop_state`."""
         return not self._backlog.entries and self.core.drop_state()

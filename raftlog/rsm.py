@@ -153,6 +153,8 @@ class Rsm:
         self.record_flush: Callable[[ReadTxn, Sequence[Entry], Layers, Callable[[], None]], None] | None = None
         """Called inside the transaction of each flush, on the writer's thread. It gets the state before the flush, the
         entries applied since, their effects, and the function that writes these, which it must call."""
+        self.make_room: Callable[[int], None] = lambda size_bytes: None
+        """Called with the size of a snapshot that is offered, to delete recorded flushes if the disk cannot hold both."""
         self._open()
 
     def _open(self) -> None:

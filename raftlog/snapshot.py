@@ -176,6 +176,10 @@ class SnapshotHost(Protocol):
         """Send a `SnapshotReply` in the present term."""
         ...
 
+    def make_room(self, size_bytes: int) -> None:
+        """See `Rsm.make_room`."""
+        ...
+
     def drop_state(self) -> bool:
         """See `RaftCore.drop_state`. Nothing is flushed until `state_dropped`."""
         ...
@@ -354,6 +358,7 @@ class SnapshotReceiver:
     def _begin(self, sender: int, chunk: SnapshotChunk) -> None:
         if trio.current_time() > self._margin_until:
             self._margin_bytes = 0
+        self.host.make_room(chunk.size_bytes + self._margin_bytes)
         space = self._space_for(chunk.size_bytes)
         if space is SnapshotSpace.ENOUGH:
             self._told = space

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import filterfalse
 
 from shardkv.peer.past_format import Kind, checkpoint, frame
@@ -42,7 +43,7 @@ class PastKeeper:
         """Record its flushes. Call this before it applies an entry."""
         self.trim()
         if self.budget:
-            rsm.record_flush = self._record
+            rsm.record_flush, rsm.make_room = self._record, self.trim
 
     @property
     def size_bytes(self) -> int:
@@ -50,16 +51,17 @@ class PastKeeper:
         segments = self._segments
         return 0 if segments is None else segments.size_bytes
 
-    def _room(self) -> tuple[Segments, int]:
+    def _room(self, needed_bytes: int = 0) -> tuple[Segments, int]:
         """The files, and how large they may be now."""
         segments = self._segments = self._segments or Segments(self._files)
-        return segments, min(self.budget, segments.size_bytes + self._files.free_bytes() - SPARE_BYTES)
+        return segments, min(self.budget, segments.size_bytes + self._files.free_bytes() - SPARE_BYTES - needed_bytes)
 
-    def trim(self) -> None:
-        """Delete what exceeds the budget, or what the disk cannot spare. It does not wait for a flush, which trims too."""
+    def trim(self, needed_bytes: int = 0) -> None:
+        """Delete what exceeds the budget, or what the disk cannot spare once `needed_bytes` more are used. It does not wait
+        for a flush, which trims too."""
         if self._lock.acquire(blocking=False):
             try:
-                segments, room = self._room()
+                segments, room = self._room(needed_bytes)
                 segments.trim(room)
             except OSError as error:
                 self._segments, self.problem = None, str(error)
@@ -83,6 +85,9 @@ class PastKeeper:
                 return ""
         except (OSError, StoreError) as error:
             self._segments = None
+            with suppress(OSError):  # nothing before a gap can be used, and a quota may need the space
+                for number in self._files.sizes():
+                    self._files.delete(number)
             return str(error)
         return "the disk is short of space" if room < self.budget else "one flush was larger than past_bytes"
 

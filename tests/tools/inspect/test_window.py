@@ -165,3 +165,40 @@ def test_the_past_gives_way_when_the_disk_is_short_of_space(tmp_path, monkeypatc
         monkeypatch.setattr(files, "free_bytes", lambda free=free: free)
         keeper.trim()
         assert list(files.sizes()) == left and keeper.size_bytes == 1000 * len(left)
+
+
+def test_writes_that_keep_failing_leave_no_files(tmp_path):
+    class OverQuota(MemoryFiles):
+        def append(self, number: int, data: bytes) -> None:
+            super().append(number, b"")
+            raise OSError("Disk quota exceeded")
+
+    files = OverQuota()
+    files.files[1] = bytearray(1000)
+    play(tmp_path, files=files)
+    assert not files.files
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_the_past_gives_way_to_a_snapshot(fits):
+    class Small(MemoryFiles):
+        def free_bytes(self) -> int:
+            return SPARE_BYTES + (10**6 if fits else 20_000)
+
+    async def body(world) -> bool:
+        files = world._pasts["server-1-2"] = Small()
+        files.append(1, b"from an earlier run")
+        cluster = SimCluster(world, controllers=1, replicas=3, shards=2, service=True, limits=SMALL)
+        cluster.group(0).start()
+        cluster.group(1).start()
+        await cluster.controller_client().init({1: cluster._servers(1)}, deadline_s=30.0)
+        cluster.group(1).crash(2)
+        kv = cluster.client()
+        for number in range(10):
+            await kv.put(f"k{number}", bytes(5000))
+        await trio.sleep(5)
+        cluster.group(1).start(2)
+        await trio.sleep(5)
+        return 1 in files.files
+
+    assert simulate(body, seed=1, limit_s=400.0) == fits
