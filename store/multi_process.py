@@ -95,14 +95,16 @@ def _system() -> str:
     return " ".join([boot, *(str(space.readlink()) for space in spaces if space.is_symlink())])
 
 
+def _open_directory(path: Path) -> int:
+    return owned(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+
+
 @contextmanager
-def write_lock(path: Path, keep_waiting: Callable[[], bool] | None = None) -> Iterator[None]:
+def write_lock(path: Path, keep_waiting: Callable[[], bool]) -> Iterator[None]:
     """Hold the write lock. Raises `OSError`, or `CannotOpen` as soon as `keep_waiting` returns False."""
-    handle = owned(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    handle = _open_directory(path)
     try:
-        if keep_waiting is None:
-            fcntl.flock(handle, fcntl.LOCK_EX)
-        elif not _locked(handle, keep_waiting):
+        if not _locked(handle, keep_waiting):
             raise CannotOpen(f"{path} is locked by another process")
         yield
     finally:
@@ -153,6 +155,10 @@ class MultiProcessEngine(LmdbEngine):
         self._writes = count(1)
         self._failed_file = str(path / FAILED_FILE)
         self._close_s = CLOSE_S
+        self._directory = -1
+        """The descriptor for the write lock. It stays open, so a commit works when the process has run out of descriptors."""
+        self._using_directory = threading.Lock()
+        """`flock` does not keep apart the threads that use one descriptor."""
 
     @classmethod
     def join(
@@ -183,6 +189,7 @@ class MultiProcessEngine(LmdbEngine):
             engine = cls(path, env, tables, locks, owner)
             with engine.read() as txn:
                 check_stamp(expected, read_stamp(txn, str(path)), str(path))
+            engine._directory = _open_directory(path)
             undo.pop_all()
         _open[real] = engine
         return engine
@@ -196,7 +203,7 @@ class MultiProcessEngine(LmdbEngine):
         thread = threading.get_ident()
         self.waiting[thread] = time.monotonic()
         try:
-            with write_lock(self.path):
+            with self._write_lock():
                 del self.waiting[thread]
                 with super().write() as txn:
                     if os.access(self._failed_file, os.F_OK) and failed_commit(self.path) == self.last_txnid() + 1:
@@ -208,6 +215,33 @@ class MultiProcessEngine(LmdbEngine):
                     yield txn
         finally:
             self.waiting.pop(thread, None)
+
+    @contextmanager
+    def _write_lock(self) -> Iterator[None]:
+        self._check()  # a forked process may have inherited `_using_directory` locked
+        try:
+            with self._using_directory:
+                self._check()
+                fcntl.flock(self._directory, fcntl.LOCK_EX)
+                try:
+                    yield
+                finally:
+                    fcntl.flock(self._directory, fcntl.LOCK_UN)
+        finally:
+            if self._over:
+                self._close_directory()
+
+    def close(self) -> None:
+        """See `LmdbEngine.close`. It does not wait for a thread that waits for the write lock."""
+        super().close()
+        self._close_directory()
+
+    def _close_directory(self) -> None:
+        """If a thread is using the descriptor, that thread closes it afterwards."""
+        if self._pid == os.getpid() and self._using_directory.acquire(blocking=False):
+            handle, self._directory = self._directory, -1
+            self._using_directory.release()
+            end_ownership(handle)
 
     def has_company(self) -> bool:
         """Whether there is another sharer. None joins while the caller holds the write lock."""

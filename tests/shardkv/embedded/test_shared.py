@@ -24,7 +24,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.slow
 
 OTHER = """
-import os, shutil, signal, sys, time, shardkv
+import os, resource, shutil, signal, sys, time, shardkv
 from shardkv.peer.kvsrv import WRITE
 from shardkv.store.failpoints import arm
 kv = shardkv.open_sync(sys.argv[1], shared=True, deadline_s=60)
@@ -207,6 +207,13 @@ def test_after_the_failed_commit_of_another_process_the_file_is_synced_once(kv, 
 
     engine._env = Spy()
     assert [kv.add("n"), kv.add("n")] == [2, 3] and used.count("sync") == 1
+
+
+def test_a_process_that_has_run_out_of_descriptors_still_writes(other):
+    writes = "len(kv.put_many({'k': b''}, check=True)), kv.add('n')"
+    assert other(writes) == (1, 1)
+    other("resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))")
+    assert other(writes) == (1, 2)
 
 
 FORKS = """
