@@ -12,6 +12,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import json
 import os
@@ -27,6 +28,7 @@ from typing import Any
 from shardkv.store import inherited
 from shardkv.store.data_file import FAILED_FILE, failed_commit, read_file_sizes
 from shardkv.store.directory import (
+    _RANGE,
     SHARERS,
     end_ownership,
     has_sharers,
@@ -71,12 +73,23 @@ def why_not_shareable(path: Path) -> str:
     """Why processes cannot safely share a database at this place, which need not exist. Empty if they can."""
     if sys.platform != "linux" or not hasattr(fcntl, "F_OFD_SETLK"):
         return "it needs Linux"
+    if _lacks_descriptor_locks():
+        return "this kernel lacks open file description locks"
     try:
         _system()
         kind = _file_system(next(place for place in (path, *path.parents) if place.exists()))
     except OSError as error:
         return f"{error.filename} cannot be read"
     return f"it needs a local file system, and this one is {kind}" if kind.startswith(_REMOTE) else ""
+
+
+def _lacks_descriptor_locks() -> bool:
+    try:
+        with Path(os.devnull).open("rb") as file:
+            fcntl.fcntl(file, fcntl.F_OFD_GETLK, _RANGE.pack(fcntl.F_RDLCK, os.SEEK_SET, *SHARERS, 0))
+    except OSError as error:
+        return error.errno == errno.EINVAL  # after any other error, `share_ownership` finds out
+    return False
 
 
 def _file_system(path: Path) -> str:

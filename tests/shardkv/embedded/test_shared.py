@@ -103,6 +103,14 @@ def test_commands_work_beside_a_program(folder, other, tmp_path):
     assert say("add", "n", "--dir", tmp_path / "restored") == "4\n" and other("kv.add('n')") == 4
 
 
+def test_commands_work_on_a_kernel_that_cannot_share(kv, folder, monkeypatch):
+    kv.add("n")
+    kv.close()
+    for command in ("F_OFD_GETLK", "F_OFD_SETLK"):
+        monkeypatch.setattr(f"fcntl.{command}", 9999)  # unknown to the kernel
+    assert CliRunner().invoke(cli, ["add", "n", "--dir", str(folder)]).output == "2\n"
+
+
 def test_a_watch_gets_only_the_changes_of_another_process(kv, other, monkeypatch):
     monkeypatch.setattr("shardkv.peer.server.WATCH_S", 3600)
     kv.put("w", b"")
