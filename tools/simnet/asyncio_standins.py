@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import inspect
 import logging
 import signal
@@ -83,6 +84,8 @@ def _no_other_loop(what: str, /, *args: object, **options: object) -> NoReturn:
     __tracebackhide__ = True
     for coroutine in filter(inspect.iscoroutine, args):
         coroutine.close()  # or Python would add a warning
+    if (host := host_or_none()) is not None and not host._on_asyncio:
+        raise OSError(errno.EBADF, f"{what} is not simulated: {OWN_LOOP}")  # programs of 0.6.0 may catch this
     raise refuse(what, OWN_LOOP)
 
 
@@ -103,7 +106,11 @@ def _log(logger: logging.Logger, record: logging.LogRecord, real: Any = logging.
 
 
 stands_for(asyncio.run)(partial(_no_other_loop, "asyncio.run()"))
-replaces(asyncio.Runner, "__init__", refused(asyncio.Runner.__init__, "asyncio.run() or a Runner", OWN_LOOP))
+replaces(
+    asyncio.Runner,
+    "__init__",
+    _on_asyncio(asyncio.Runner.__init__, partial(_no_other_loop, "asyncio.run() or a Runner")),
+)
 replaces(logging.Logger, "handle", _log)
 _replace(asyncio.as_completed, _as_completed)
 _replace(asyncio.new_event_loop, partial(_no_other_loop, "a second event loop"))

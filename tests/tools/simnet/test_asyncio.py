@@ -475,8 +475,14 @@ def test_what_cannot_be_simulated_is_refused_in_one_line(act, text):
 
 
 def test_asyncio_run_is_refused_on_a_trio_host_too_and_works_after_the_world():
-    with pytest.raises(NotSimulated, match='backend="asyncio"'):
-        run(lambda: asyncio.run(forever()), backend="trio")
+    def with_a_fallback():
+        asyncio.Runner().close()
+        try:
+            asyncio.run(forever())
+        except OSError as error:
+            return str(error)
+
+    assert 'backend="asyncio"' in run(with_a_fallback, backend="trio")
     assert asyncio.run(anyio.to_thread.run_sync(int)) == 0
 
 
