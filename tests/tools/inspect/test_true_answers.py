@@ -70,7 +70,8 @@ def test_a_follower_lived_until_the_last_entry_that_it_had_before_its_restart(tm
 def test_only_a_leader_steps_down(tmp_path: Path) -> None:
     names = ["candidate", "follow", "candidate", "leader", "follow", "{odd}", "stop"]
     found = rows("timeline", Made(0, journal=[note(ms, name, 2) for ms, name in enumerate(names)]).write(tmp_path))
-    assert " ".join(row["kind"] for row in found[1:]) == "candidate withdraw candidate leader step-down journal stop"
+    assert " ".join(row["kind"] for row in found[1:]) == "candidate step-down candidate leader step-down journal stop"
+    assert "stops asking for votes" in found[2]["text"] and "steps down" in found[5]["text"]
 
 
 def test_json_has_whole_keys_and_values(tmp_path: Path) -> None:

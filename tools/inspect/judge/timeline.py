@@ -139,7 +139,7 @@ def journal_events(trace: PeerTrace, others: Sequence[PeerTrace] = ()) -> Iterat
         if name == "follow" and record["peer"] is None:
             kind, words = "step-down", "steps down in term {term}"
             if role.endswith("candidate"):
-                kind, words = "withdraw", "stops asking for votes in term {term}"
+                words = "stops asking for votes in term {term}"
         role = name if name in ("pre-candidate", "candidate", "leader") else role
         text = words.format_map(record)
         yield _event(trace, record["time_ms"], kind, record["term"], text, other=record["peer"], boot=record["boot"])

@@ -36,7 +36,7 @@ CONFIGS_MAX = 50
 ROLE_AFTER = {
     **dict.fromkeys(("leader",), "leader"),
     **dict.fromkeys(("candidate", "pre-candidate"), "candidate"),
-    **dict.fromkeys(("start", "follow", "step-down", "withdraw"), "follower"),
+    **dict.fromkeys(("start", "follow", "step-down"), "follower"),
     **dict.fromkeys(("stop", "crash"), ""),
 }
 """What a peer is after an event."""
