@@ -125,8 +125,10 @@ def _text_with_breaks(data: bytes, longest: int) -> str:
 
 
 def multiline(data: bytes, longest: int) -> str:
-    """As `shown`, for a place that can display line breaks and tabs."""
+    """As `shown`, for a place that can display line breaks and tabs. Text that looks like binary data is in quotes."""
     text = shown(data, longest)
+    if data.startswith(b"0x") and key_meant(data) != data:
+        return f"'{text}'"
     return (text.startswith("0x") and _text_with_breaks(data, longest)) or text
 
 

@@ -142,11 +142,25 @@ def test_entries_are_found_and_explained(tab: Tab, tmp_path: Path) -> None:
         assert tab.text("#matches").startswith(f"{count} of")
     tab.click("#reset")
     tab.press("/", *"users/177")
-    assert "users/177" in tab.text("#list") and "After secret 177" in tab.text("#details")
+    assert 'users/177 = "secret 177"' in tab.text("#list") and "After secret 177" in tab.text("#details")
     choose(tab, "key", EVIL)
     assert tab.text("#details").count(EVIL) == 4 and tab.value("document.images.length") == 0
     tab.click("[data-entries]")
     assert tab.text("#details h3") == "Group 0, entry 3"
+
+
+@pytest.mark.system
+def test_the_key_filter_finds_keys_that_are_shown_in_quotes_or_hex(tab: Tab, tmp_path: Path) -> None:
+    keys = [b"a/\n", b"a/\xff", b"a/it's", b"0x612f", b"0xff", b"0x00", b"\0", b"a/*"]
+    Made(0, [INSTALL, command(3, 2, *(p.Put(key, b"0x00") for key in keys))], 3).write(tmp_path)
+    Made(0, [command(2, 2, in_force(ShardConfig(1, (1,), {1: ("server-1-0",)}), 0))], 2, gid=0).write(tmp_path)
+    load(tab, page_of(tmp_path))
+    tab.click("#details button")
+    assert tab.text("#matches").startswith("1 of") and "After '0x00'" in tab.text("#details")
+    single = ["0xff", "0xf*", "0x00", "'0x00'", "0x612fff", r"'a/it'\''s'", "a/it's", r"$'a/\n'"]
+    for typed, count in {"a/*": 4, "a/": 0, **dict.fromkeys(single, 1)}.items():
+        choose(tab, "key", typed)
+        assert tab.text("#matches").startswith(f"{count} of"), typed
 
 
 @pytest.mark.system
