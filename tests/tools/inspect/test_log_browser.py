@@ -76,6 +76,13 @@ def test_a_redacted_page_has_keys_and_no_value(tmp_path: Path) -> None:
     assert run(tmp_path, "--redact-values")[0] == run("timeline", tmp_path, "--redact-values")[0] == 2
 
 
+def test_a_redacted_page_does_not_quote_an_undecodable_command(tmp_path: Path) -> None:
+    Made(0, [command(2, 2)._replace(data=encode_operations([plain(b"\x46secret")]))], 2, gid=0).write(tmp_path)
+    for options in ((), ("--redact-values",)):
+        outcome = browser_data(page_of(tmp_path, *options))[1][-1][-1][0][4]
+        assert outcome.startswith("refused: BAD_REQUEST") and ("secret" in outcome) == (not options)
+
+
 @pytest.mark.parametrize(("limit", "most"), [("OPERATIONS_MAX", 10), ("CHARS_MAX", 1500)])
 def test_the_page_says_what_it_leaves_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str, most: int

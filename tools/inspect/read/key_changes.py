@@ -27,6 +27,8 @@ def outcomes_with_values(step: Step, style: Style) -> list[Row | None]:
         keys = keys_in(command)
         before = _values(player, keys, step.entry.time_ms, style)
         outcome = played(player, operation, command)
+        if command is None and style.salt is not None and outcome["code"] != "OK":
+            outcome["text"] = f"refused: {outcome['code']}"  # the reason may quote the command
         after = _values(player, keys, step.entry.time_ms, style)
         found.append(outcome | {"fields": [], "values": list(zip(before, after, strict=True))})
     player.settle()
