@@ -75,6 +75,7 @@ VERBS = {
     "access": Verb("read.history:access", over_network=False),
     "replay": Verb("read.replay:replay", complete=True),
     "disk_end": Verb("read.moment:disk_end", over_network=False),
+    "last_command": Verb("read.moment:last_command", over_network=False),
     "controllers": Verb("read.moment:controllers", over_network=False),
     "handovers": Verb("read.moment:handovers", over_network=False),
     "group_at": Verb("read.moment:group_at", over_network=False),

@@ -71,6 +71,10 @@ def test_group_1_has_the_copy_that_counts(case):
 
 @pytest.fixture(scope="module")
 def played(tmp_path_factory):
+    return play(tmp_path_factory)
+
+
+def play(tmp_path_factory, last=b"new"):
     """Key A is written in group 1, moves, and is overwritten in group 2. B does the opposite."""
     found = SimpleNamespace(early=tmp_path_factory.mktemp("early"), late=tmp_path_factory.mktemp("late"))
 
@@ -91,7 +95,7 @@ def played(tmp_path_factory):
         await ctrl.move(0, 2)
         await ctrl.move(1, 1)
         await trio.sleep(3)
-        await kv.put_many({A: b"new", B: b"new"})
+        await kv.put_many({A: last, B: last})
         await trio.sleep(0.05)
         write_directories(cluster._raft_groups(), found.late)
 
@@ -162,6 +166,16 @@ def test_a_disk_that_lags_behind_a_move_loses_no_shard(played, quick, tmp_path):
     assert "group 2: only 1 of 3" in scan(*mixed, "--at", "end", "--shard", "0")[2]
     stale = call("inspect", "get", played.late / "server-0-0", *played.early.glob("server-1-*"), A, "--at", "end")
     assert stale.exit_code == 3 and "no directory of group 2" in stale.stderr
+
+
+def test_forked_disks_are_refused_although_their_terms_agree(played, quick, tmp_path_factory, tmp_path):
+    places = played.late, play(tmp_path_factory, last=b"odd").late / "server-1-2"
+    for words in ((), ("--shard", "0")):  # group 2 has a copy of this shard
+        code, rows, said = scan(*places, "--at", "end", *words)
+        assert (code, rows) == (3, {}) and f"{places[1]} have different committed entries" in said
+    assert back_up(tmp_path / "backup", places).exit_code == 3 and not list(tmp_path.iterdir())
+    assert back_up(tmp_path / "backup", places, "--without", "1").exit_code == 0
+    assert scan(played.early, played.late, "--at", "end") == (0, {A: "new", B: "new"}, "")  # an old copy is no fork
 
 
 def test_the_floor_and_the_tokens_are_those_of_the_end(played, quick, tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import combinations
 from pathlib import Path
 
@@ -25,6 +25,14 @@ class Question:
     shards: int
     file: str
     with_undecided: bool
+
+
+def _last_command(place: Path, index: int) -> str | None:
+    try:
+        (row,) = ask("last_command", place, index=index)
+    except Unreadable:  # reported if this disk is needed for the answer
+        return None
+    return row.get("digest")
 
 
 class GroupDisks:
@@ -53,13 +61,19 @@ class GroupDisks:
         """The voters that were not given are too few to commit an entry alone."""
         return bool(self._voting) and 2 * len(self._voting) >= len(self.voters)
 
+    def forks(self) -> Iterator[tuple[Path, Path]]:
+        """Pairs of disks with different committed entries. Terms alone do not show that: copies of a group that ran apart
+        count the same terms."""
+        ends = {place: self._commitment.through(disk.shape) for place, disk in self.disks.items()}
+        digest_at = cache(_last_command)
+        for pair in combinations(self.disks, 2):
+            index = min(ends[place] for place in pair)
+            positions = {self.disks[place].shape.position(index) for place in pair}
+            if len(positions - {None}) > 1 or len({digest_at(place, index) for place in pair} - {None}) > 1:
+                yield pair
+
     def read(self) -> None:
         """Ask one disk after another, until one reaches the time."""
-        for (a, one), (b, other) in combinations(self.disks.items(), 2):
-            index = min(one.shape.commit, other.shape.commit)
-            if len({one.shape.position(index), other.shape.position(index)} - {None}) > 1:
-                self.problems.append(f"{a} and {b} have different committed entries: give only one of them")
-                return
         for place in self.disks:
             self._place = place
             try:

@@ -131,6 +131,9 @@ class _Directories:
         self._question = replace(question, shards=next(filter(None, counts)))
         gids = sorted({disk.gid for disk in self._disks.values()} - {0})
         self._groups = {gid: GroupDisks(gid, self._of(gid), self._question) for gid in gids}
+        for group in filter(None, (self._group_0, *self._groups.values())):
+            for one, other in () if group.gid in without else group.forks():
+                fail(f"{one} and {other} have different committed entries: give the disks of one history", UNREACHABLE)
 
     def _of(self, gid: int) -> dict[Path, DiskEnd]:
         return {place: disk for place, disk in self._disks.items() if disk.gid == gid}
