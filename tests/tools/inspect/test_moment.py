@@ -178,6 +178,16 @@ def test_forked_disks_are_refused_although_their_terms_agree(played, quick, tmp_
     assert scan(played.early, played.late, "--at", "end") == (0, {A: "new", B: "new"}, "")  # an old copy is no fork
 
 
+def test_old_copies_of_a_whole_group_prove_nothing_about_a_later_time(played, quick):
+    places = *played.late.glob("server-[01]-*"), *played.early.glob("server-2-*")
+    at = iso(parse_time(played.before) + 500)
+    assert scan(played.late, "--at", at) == (0, {A: "old", B: "old"}, "")
+    code, rows, said = scan(*places, "--at", at)
+    assert (code, len(rows)) == (3, 2) and "may be incomplete: group 2: the disks end" in said
+    assert scan(*places, "--at", at, "--shard", "0") == (0, {A: "old"}, "")
+    assert "group 2: the disks end" in scan(*places, "--at", "end")[2]
+
+
 def test_the_floor_and_the_tokens_are_those_of_the_end(played, quick, tmp_path):
     for name, places, tokens in (("all", [played.late], ["kept"]), ("groups", played.late.glob("server-[12]-*"), [])):
         assert back_up(tmp_path / name, places, "--at", played.before).exit_code == 0

@@ -14,6 +14,9 @@ from shardkv.tools.inspect.commitment import Commitment, LogShape
 from shardkv.tools.inspect.moments import DiskEnd, GroupAt, KeyRange, ShardAt, iso
 from shardkv.tools.inspect.words import counted
 
+SKEW_MS = 1000
+"""Groups whose disks end this close together count as stopped at the same time."""
+
 
 @dataclass(frozen=True)
 class Question:
@@ -45,6 +48,7 @@ class GroupDisks:
         """The most up-to-date log first, as Raft would elect it."""
         self._place = next(iter(self.disks))
         self._newest = self.disks[self._place].shape
+        self._alive_ms = max(disk.alive_ms for disk in disks.values())
         self.voters = dict(self._newest.voters)
         self._voting = {
             disk.shape.peer: disk
@@ -102,7 +106,7 @@ class GroupDisks:
             "group_at",
             self._place,
             shards=self._question.shards,
-            at_ms=self._question.at_ms or max(disk.alive_ms for disk in self.disks.values()),
+            at_ms=self._question.at_ms or self._alive_ms,
             committed=self._commitment.through(self._log),
             with_undecided=self._applies_undecided,
             keys=[keys.start.hex(), None if keys.stop is None else keys.stop.hex(), keys.shard],
@@ -141,6 +145,8 @@ class GroupDisks:
                 f"group {self.gid}: only {len(self._voting)} of {len(self.voters)} voters were read, so writes after "
                 f"{iso(self.disks[self._place].written_ms)} may be on the other disks"
             )
+        elif self._alive_ms < (self._question.at_ms or 0):
+            yield self._ends_early()
         left_out = self._log.last != self._newest.last or (self.found.undecided and not self._applies_undecided)
         if left_out and self._may_be_acknowledged():
             yield (
@@ -148,8 +154,8 @@ class GroupDisks:
                 "committed, but may have been acknowledged"
             )
 
-    def notes(self) -> Iterator[str]:
-        """What else the reader should know about `found`."""
+    def notes(self, as_of_ms: int) -> Iterator[str]:
+        """What else the reader should know about `found`, in an answer that is dated `as_of_ms`."""
         if self.found is None or self.found.passed:
             return
         if self.found.undecided and self._applies_undecided:
@@ -157,6 +163,11 @@ class GroupDisks:
                 f"group {self.gid}: applied {counted(self.found.undecided, 'entry', 'entries')} not known to be "
                 "committed, because the end of a log can have acknowledged writes"
             )
-        alive_ms = max(disk.alive_ms for disk in self.disks.values())
-        if self.sees_every_commit and alive_ms < (self._question.at_ms or 0):
-            yield f"group {self.gid}: its disks end at {iso(alive_ms)}; if they are old copies, later writes are missing"
+        if self.sees_every_commit and self._question.at_ms is None and self._alive_ms + SKEW_MS < as_of_ms:
+            yield self._ends_early()
+
+    def _ends_early(self) -> str:
+        return (
+            f"group {self.gid}: the disks end at {iso(self._alive_ms)}; if they are old copies, later writes are "
+            "missing"
+        )

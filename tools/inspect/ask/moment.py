@@ -195,7 +195,7 @@ class _Directories:
             found.notes += group.problems
             if gid in used:
                 found.limits += group.limits()
-                found.notes += group.notes()
+                found.notes += group.notes(found.header.began_ms)
         if self._question.with_undecided:
             found.notes += self._token_notes(found.header)
         return found
