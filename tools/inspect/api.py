@@ -134,7 +134,7 @@ class Peer:
     def state(self, index: int | None = None, *, prefix: str | bytes = b"") -> State:
         """The state after the entry at `index`, committed or not; by default after all that are certainly committed. Only
         keys that begin with `prefix` are in it, all of them in memory. Raises `DiskError`, also if the index is beyond
-        the log, or compacted and in no kept export."""
+        the log, or compacted and in neither the recent past nor a kept export."""
         prefix = prefix.encode() if isinstance(prefix, str) else prefix
         if index is not None and (index := operator.index(index)) < 0:
             raise ValueError(f"an index is 0 or more, not {index}")

@@ -46,7 +46,7 @@ class Event:
 
     `time_ms` is a wall time, 0 if it is not known. `peer` is the one whose journal or entry it is. `kind` is one of start
     stop crash candidate pre-candidate vote leader follow step-down snapshot recovered members config in-force cancel
-    unfinished move rebuild recovery error journal clock withdraw.
+    unfinished move rebuild recovery error journal clock.
     `other` is the peer that was voted for or followed, `index` that of the entry. A
     crash was between `time_ms` and `until_ms`, the next start of the peer, if there was one. `order_ms` is no key:
     it is where an entry stands among the other events.
