@@ -105,6 +105,17 @@ def test_no_cluster_is_told(tmp_path: Path) -> None:
         need_manifest(tmp_path)
 
 
+@pytest.mark.parametrize("part", ["", "log", "state"])
+def test_up_is_not_advised_for_a_folder_that_it_would_refuse(tmp_path: Path, part: str) -> None:
+    (tmp_path / part).mkdir(exist_ok=True)
+    with pytest.raises(SettingsError, match="shardkv up"):
+        need_manifest(tmp_path)
+    (tmp_path / part / "data.mdb").touch()
+    with pytest.raises(SettingsError, match=r"no cluster here.*embedded store") as raised:
+        need_manifest(tmp_path)
+    assert "shardkv up" not in str(raised.value)
+
+
 def test_names() -> None:
     assert manifest().names() == ["server-0-0", "server-1-0", "server-1-1"]
     assert split_name(peer_name(12, 3)) == (12, 3)

@@ -13,6 +13,7 @@ its old or its new form, or nothing exists at all.
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field, replace
@@ -25,6 +26,7 @@ from shardkv.places import CA_FILE, MANIFEST_FILE, PEER_PATTERN, SECRET_FILE, TO
 from shardkv.raftlog.net.access import Token
 from shardkv.raftlog.net.address import parse_address
 from shardkv.raftlog.types import FIRST_LEVEL
+from shardkv.store.directory import DATA_FILE
 from shardkv.tools.cluster.files.claim import ignore_in_git, refuse_other_data
 from shardkv.tools.cluster.files.peer_file import FORMAT, follow_manifest, read_file
 from shardkv.tools.cluster.files.setting_table import (
@@ -254,10 +256,10 @@ def need_manifest(folder: Path) -> Manifest:
     """The manifest of the cluster in `folder`. Raises `SettingsError` if there is none."""
     manifest = read_manifest(folder)
     if manifest is None:
-        raise SettingsError(
-            f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): start one with `shardkv up`, "
-            "or name another --dir"
-        )
+        advice = "start one with `shardkv up`, or name another --dir"
+        if any(os.path.lexists(folder / part / DATA_FILE) for part in ("", "log", "state")):  # `up` would refuse it
+            advice = "it holds an embedded store or one peer's data, and this command needs a cluster's directory"
+        raise SettingsError(f"{folder}: there is no cluster here ({MANIFEST_FILE} is missing): {advice}")
     return manifest
 
 
