@@ -57,7 +57,7 @@ from shardkv.store.engine import (
 from shardkv.store.engine import CannotOpen as CannotOpen
 from shardkv.store.failpoints import durable_step
 from shardkv.store.map_size import SETTING, fitting_size, map_size
-from shardkv.store.records import PROGRESS_RECORDS, open_record, open_records, seal
+from shardkv.store.records import PROGRESS_RECORDS, open_record, open_records, seal, seal_records
 from shardkv.store.stamp import Stamp, check_stamp, read_stamp, write_stamp
 
 MAX_READERS = 126
@@ -213,7 +213,7 @@ class _WriteTxn(_Txn):
                 self.put(table, key, payload, append=append)
             return
         with self._txn.cursor(db) as cursor:
-            _, added = cursor.putmulti(((key, seal(table, key, payload)) for key, payload in rows), append=append)
+            _, added = cursor.putmulti(seal_records(table, rows), append=append)
         if added != len(rows):
             raise StoreError(f"append to {table!r}: a key is not above the last one")
 

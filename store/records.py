@@ -56,6 +56,16 @@ def seal(table: str, key: bytes, payload: bytes) -> bytes:
     return (_VERSION + crc32(payload, crc32(key, _head_crc(table, len(key))))).to_bytes(OVERHEAD_BYTES, "big") + payload
 
 
+def seal_records(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """The (key, record) of each (key, payload). It does what `seal` does, without a call for each record."""
+    key_bytes, head = -1, 0
+    for key, payload in rows:
+        if len(key) != key_bytes:
+            key_bytes = len(key)
+            head = _head_crc(table, key_bytes)
+        yield key, (_VERSION + crc32(payload, crc32(key, head))).to_bytes(OVERHEAD_BYTES, "big") + payload
+
+
 def open_record(table: str, key: bytes, record: bytes) -> bytes:
     """The payload of a record. Raises `CorruptRecord` if the record is damaged."""
     payload = record[OVERHEAD_BYTES:]
