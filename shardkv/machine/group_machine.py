@@ -74,6 +74,10 @@ FORMAT = 1
 RESTARTS_MAX = 1000
 """How often the copy of a shard may start again within one change."""
 
+GARBAGE_SLOWDOWN = 16
+"""Garbage is removed this many times more slowly while a live copy leaves the group, which needs the same CPU and disk. The
+removal never stops, because the change may be waiting for that space."""
+
 COPY_DIFFERS = "or their contents differ; the copy starts again"
 """How the refusal of an INSTALL ends if the copy has another digest than its source."""
 
@@ -358,6 +362,8 @@ class GroupMachine(VersionedMachine):
         if first is None:
             return False
         scope = first[0]
+        if self.notes.shards:
+            budget = max(1, budget // GARBAGE_SLOWDOWN)
         removed = txn.delete_range(versioned.ROWS, scope, prefix_stop(scope), limit=budget)
         if removed < budget:
             removed += txn.delete_range(versioned.EXPIRY, scope, prefix_stop(scope), limit=budget - removed)

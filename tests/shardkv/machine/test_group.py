@@ -18,6 +18,7 @@ from shardkv.protocol import (
     InstallChunk,
     Keep,
     Method,
+    Note,
     Put,
     Revoke,
     encode_command,
@@ -388,6 +389,16 @@ def test_a_summary_says_rows_and_last_position_with_and_without_sessions() -> No
 
 
 # --- what lies behind ------------------------------------------------------------------------------------------------
+
+
+def test_garbage_is_removed_more_slowly_while_another_shard_is_copied() -> None:
+    a, other = filled(), (SHARD + 1) % 12
+    move(a, group(owns=False), SHARD, 2)
+    a.do(Note(other, 2))
+    rows = a.rows()
+    assert a.background(8) and a.rows() == rows - 1
+    a.do(Keep(other, 2))
+    assert a.background(8) and a.rows() == rows - 9
 
 
 def test_retired_rows_are_removed_in_steps_and_are_no_part_of_the_state() -> None:
